@@ -54,6 +54,7 @@ from torch.utils.data import DataLoader
 
 with backupsync.join() as session:
     model = session.attach(torch.nn.Linear(3, 1))
+    model = COMPILED
     validation = iter(DataLoader(torch.randn(512, 3), batch_size=16))
     for _ in session:
         session.push(model(torch.randn(16, 3)).square().mean())
@@ -63,9 +64,10 @@ with backupsync.join() as session:
 """
 
 
-def test_a_script_without_a_training_loader_may_read_a_validation_batch_in_each_step(jobs):
+@pytest.mark.parametrize("model", ["model", "torch.compile(model, backend='eager')"], ids=["eager", "compiled"])
+def test_a_script_without_a_training_loader_may_read_a_validation_batch_in_each_step(jobs, model):
     job = jobs("validates")
-    (job.directory / "train.py").write_text(VALIDATES_IN_EACH_STEP)
+    (job.directory / "train.py").write_text(VALIDATES_IN_EACH_STEP.replace("COMPILED", model))
     job.write(
         program={"entrypoint": None, "script": "train.py"},
         aggregation={"workers": 2, "backupWorkers": 0},

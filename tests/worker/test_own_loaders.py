@@ -23,6 +23,7 @@ from torch.utils.data import (
 from backupsync.spec import parse_manifest
 from backupsync.wire.messages import MAX_OWN_EXAMPLES, OwnBatches, OwnExamples
 from backupsync_aggregator.handlers.own_loaders import SameBatches, SharedExamples
+from backupsync_worker.checks import validation_loader
 from backupsync_worker.checks.batch_hashes import example_hashes, field_hashes, fields_of
 from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck, observe
 from backupsync_worker.data.dataset_digest import dataset_digest
@@ -111,7 +112,8 @@ class WholeBatches(DistributedSampler):
 class Job:
     """Runs each worker's checks in turn, and passes their messages to those of the aggregator."""
 
-    def __init__(self, end="epochs: 1", workers=WORKERS, backups=0):
+    def __init__(self, end="epochs: 1", workers=WORKERS, backups=0, attached=None):
+        self.attached = attached
         self.spec = parse_manifest(
             "apiVersion: backupsync.dev/v1alpha1\nkind: BackupSyncJob\nmetadata: {name: own}\n"
             "spec:\n  program: {script: a.py}\n"
@@ -132,6 +134,7 @@ class Job:
         random.seed(rank)
         check = DataLoaderCheck(self.spec, 0, self._notice, partial(self._receive, rank), dataset_digest)
         check.validation.model = MODEL
+        check.attached_dataset = self.attached
         batches = script(Worker(rank, self.spec, check))
         for step, batch in zip(range(steps), batches, strict=False):
             loss = next(fields_of(batch)).float().sum()
@@ -216,8 +219,18 @@ def validating_in_each_step(worker, batch_size=BATCH):
         yield MODEL(torch.randn(BATCH, 3))
 
 
-def labelling_first(worker):
-    for inputs, _ in worker.epochs(shuffle=True, generator=seeded(0)):
+def validating_twice_in_each_step(worker, *, loaders):
+    first = worker.epochs()
+    second = first if loaders == 1 else worker.epochs(pictures(9))
+    while True:
+        for inputs, _ in (next(first), next(second)):
+            with torch.no_grad():
+                MODEL(inputs)
+        yield MODEL(torch.randn(BATCH, 3))
+
+
+def labelling_first(worker, seed=0):
+    for inputs, _ in worker.epochs(shuffle=True, generator=seeded(seed)):
         with torch.no_grad():
             MODEL(inputs)
         yield MODEL(inputs)
@@ -274,6 +287,8 @@ CORRECT = {
     "only an evaluation loader": lambda w: evaluating(w, torch.randn(80, 3)),
     "validation in each step": validating_in_each_step,
     "validation in each step with other batches": lambda w: validating_in_each_step(w, 4 * BATCH),
+    "two validation batches in each step": partial(validating_twice_in_each_step, loaders=1),
+    "two validation loaders in each step": partial(validating_twice_in_each_step, loaders=2),
 }
 
 
@@ -294,6 +309,34 @@ def test_the_indices_of_persistent_loader_processes_are_known_in_a_later_pass():
 @pytest.mark.parametrize("name", CORRECT)
 def test_a_correct_script_is_not_refused(name, end):
     assert "WrongData" not in Job(end, workers=3, backups=1).run(CORRECT[name], steps=80)
+
+
+@pytest.fixture
+def compiled(monkeypatch):
+    monkeypatch.setattr(validation_loader, "has_compiled", lambda: True)
+
+
+@pytest.mark.usefixtures("compiled")
+@pytest.mark.parametrize("end", ["epochs: 3", "iterations: 80"])
+@pytest.mark.parametrize("name", [name for name in CORRECT if "validation" in name])
+def test_a_compiled_script_that_validates_in_each_step_is_not_refused(name, end):
+    assert "WrongData" not in Job(end, attached=pictures(5)).run(CORRECT[name])
+
+
+@pytest.mark.usefixtures("compiled")
+@pytest.mark.parametrize(
+    ("attached", "name", "reason"),
+    [(DATA, "shuffled", "WrongData"), (None, "shuffled", "SameMiniBatches"), (None, "seeded", "WrongData")],
+    ids=["attached", "not attached", "equal losses"],
+)
+def test_a_compiled_script_fails_only_if_it_surely_trains_on_its_loader(attached, name, reason):
+    found = Job("examples: 999", attached=attached).run(SHARING[name])
+    assert ("WrongData" in found) is (reason == "WrongData")
+    assert mentions(found[reason], "session.batch", "torch.no_grad()")
+
+
+def test_a_script_that_labels_shared_examples_first_is_warned():
+    assert list(Job().run(lambda worker: labelling_first(worker, worker.rank))) == ["SameMiniBatches"]
 
 
 def test_a_distributed_sampler_causes_no_warning_either():

@@ -195,7 +195,8 @@ def _perhaps_shared(both: str) -> Remark:
         f"the program's DataLoaders draw the same indices in {both}, so an epoch may repeat some examples "
         "and leave out others"
     )
-    return Remark(reasons.SAME_MINI_BATCHES, fact, f"unless the dataset samples at random, {_DIVIDE}")
+    remedy = f"unless the dataset samples at random, {_DIVIDE}; {_VALIDATION}"
+    return Remark(reasons.SAME_MINI_BATCHES, fact, remedy)
 
 
 class LateLosses:

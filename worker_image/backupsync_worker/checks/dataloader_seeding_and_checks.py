@@ -105,8 +105,9 @@ class DataLoaderCheck:
         """Record a mini-batch that the program has read, unless gradients are off, as in an evaluation."""
         if not torch.is_grad_enabled():
             return
-        if self._previous.loaders == [source.loader_id]:  # from now on, it would count as the training loader
-            self.validation.watch(source.loader_id)
+        if not self._drawn and source.loader_id in self._previous.loaders:  # it may now count as training
+            is_attached = any(draw.source.dataset is self.attached_dataset for draw in self._previous.draws)
+            self.validation.watch(set(self._previous.loaders), reads_attached_dataset=is_attached)
         hashes: list[bytes | None] = []
         examples = None
         if self._is_compared and not self._was_handed_out and len(self._drawn) < _MAX_HASHED_PER_PUSH:
@@ -153,7 +154,7 @@ class DataLoaderCheck:
         self._was_training = is_training
 
     def _may_be_validation(self, push: _Push) -> bool:
-        return push.loaders == [self.validation.loader_id]
+        return self.validation.may_be(set(push.loaders))
 
     def _examples_per_gradient(self, examples_per_push: int) -> int:
         return examples_per_push * self._training.accumulate * self._processes
@@ -175,14 +176,18 @@ class DataLoaderCheck:
             self._fingerprints.trained([draw.hashes for draw in push.draws], examples, push.loss)
         is_whole_batch = self._examples_per_gradient(examples) == self._training.batch_size
         uses_all = len(push.draws) == 1 or (is_whole_batch and len(set(push.loaders)) == 1)
-        if not uses_all or push.loaders[0] in self._divided_loaders or self._may_be_validation(push):
+        if not uses_all or push.loaders[0] in self._divided_loaders:
             return
         # A script may derive its epoch from the iteration at which it starts. That matters only if it divides
         # the data by rank.
         began_at = (self._first_iteration or 0) if self.knows_rank else 0
         for draw in push.draws:
-            if draw.examples is not None:
-                self._first_pass.trained(draw.source, draw.examples, began_at)
+            drawn = draw.examples
+            if drawn is None:
+                continue
+            if self._may_be_validation(push):  # equal indices alone cause only a warning
+                drawn = DrawnExamples(drawn.indices, [b""] * len(drawn.indices), is_complete=False)
+            self._first_pass.trained(draw.source, drawn, began_at)
 
     def _check_loader(self, push: _Push) -> None:
         if len(set(push.loaders)) > 1:
@@ -215,9 +220,8 @@ class DataLoaderCheck:
         # Of several mini-batches the program may use only one, a single item may be a whole mini-batch, and a
         # loader with one mini-batch may serve for validation.
         is_sure = count == 1 and size > 1 and not source.has_one_batch and not may_be_divided
-        fails = (
-            is_sure and source.loader_id != self.validation.loader_id and self._training.iterations is None
-        )
+        is_sure = is_sure and not self.validation.may_be({source.loader_id})
+        fails = is_sure and self._training.iterations is None
         self._notice(
             reasons.WRONG_DATA if fails else reasons.BATCH_SIZE_DIFFERS,
             f"each gradient covers {examples} examples from the program's DataLoader "

@@ -1,4 +1,4 @@
-"""Notices a DataLoader that every step reads with gradients enabled, but that may only serve validation."""
+"""Notices DataLoaders that every step reads with gradients enabled, but that may only serve validation."""
 
 from contextlib import ExitStack
 from typing import Any
@@ -12,28 +12,32 @@ from backupsync_worker.runtime.compilation import has_compiled
 
 
 class ValidationLoader:
-    """Watches the model's first call after one mini-batch.
+    """Watches the model's first call after a mini-batch, for one step.
 
     If that has no gradients, the script may train on other data. It may also label the mini-batch first, and
-    then train on it, so the job can be sure of neither.
+    then train on it, so the job can be sure of neither. The calls of a compiled model cannot be watched, so
+    then the job is sure only of a loader that reads the attached dataset.
     """
 
     def __init__(self) -> None:
         self.model: nn.Module | None = None
-        self.loader_id: int | None = None
-        """The loader whose mini-batch the model was called after without gradients, if it was."""
-        self._has_watched = False
+        self._watched: set[int] = set()
+        self._may_validate = False
         self._hook = ExitStack()
 
-    def watch(self, loader_id: int) -> None:
-        """Watch the next call, unless one was watched before."""
-        if self._has_watched or has_compiled():  # a hook would make torch compile again
+    def watch(self, loader_ids: set[int], *, reads_attached_dataset: bool) -> None:
+        """Watch the next call, unless the last watched step has read the same loaders."""
+        if loader_ids == self._watched:
             return
-        self._has_watched = True
+        self._watched = loader_ids
+        if has_compiled():  # a hook would make torch compile again
+            self._may_validate = not reads_attached_dataset
+            return
+        self._may_validate = False
 
         def on_call(module: nn.Module, _: Any) -> None:
             if not torch.compiler.is_compiling() and module is self.model:
-                self.loader_id = None if torch.is_grad_enabled() else loader_id
+                self._may_validate = not torch.is_grad_enabled()
                 self.stop()
 
         handle = Patch.VALIDATION_LOADER.add_hook(register_module_forward_pre_hook, on_call)
@@ -42,3 +46,7 @@ class ValidationLoader:
     def stop(self) -> None:
         """Stop watching, as a script need not call the model itself."""
         self._hook.close()
+
+    def may_be(self, loader_ids: set[int]) -> bool:
+        """Whether a step that reads these loaders may train on none of them."""
+        return self._may_validate and loader_ids == self._watched
