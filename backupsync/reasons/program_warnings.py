@@ -158,9 +158,9 @@ SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(
 )
 DATA_SET_UNSEEN = groups.PROGRAM_WARNINGS.declare(
     "DataSetUnseen",
-    "Loader processes do not see the dataset as the worker has it. They have read other examples than the "
-    "worker, or the program has changed a stream, or a dataset that can no longer be sent to them. They "
-    "then keep reading its original state.",
+    "Loader processes do not see the dataset as the worker has it. If they get other values, or a changed "
+    "dataset can no longer be sent to them, the worker reads it itself, which may be slower. If the program "
+    "changes a stream, its loader process keeps reading the original, as that of a `DataLoader` does.",
     remedy="Keep open files and locks out of it, and its settings in its attributes. Or set "
     "`training.loader.workers` to 0.",
 )

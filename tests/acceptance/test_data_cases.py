@@ -98,9 +98,7 @@ def test_two_epochs_have_the_examples_of_a_dataloader_and_no_warning(job, case, 
     [
         ("shuffle from entropy", {"epochs": None, "iterations": 40}, "DataDiffers"),
         ("shuffle from entropy", {"aggregation": {"workers": 1}, "processes": 2}, "DataDiffers"),
-        ("forgets when pickled", {"loaders": 1}, "DataSetUnseen"),
         ("replay buffer", {"loaders": 1}, "DataSetUnseen"),
-        ("library setting", {"loaders": 1}, "DataSetUnseen"),
     ],
 )
 def test_a_job_whose_data_differs_or_repeats_succeeds_with_a_warning(job, case, settings, reason):
@@ -108,6 +106,13 @@ def test_a_job_whose_data_differs_or_repeats_succeeds_with_a_warning(job, case, 
     assert job.run() == 0, job.explain()
     assert list(remarks(job)) == [reason]
     assert (job.report["coverage"] is None) == (reason == "DataDiffers")
+
+
+@pytest.mark.parametrize(("case", "offset"), [("forgets when pickled", 1000), ("library setting", 3)])
+def test_a_job_trains_on_the_workers_values_if_its_loader_processes_get_others(job, case, offset):
+    assert write(job, case, loaders=1, epochs=1).run() == 0, job.explain()
+    assert trained(job) == list(range(offset, offset + LENGTH))
+    assert list(remarks(job)) == ["DataSetUnseen"]
 
 
 @pytest.mark.parametrize(

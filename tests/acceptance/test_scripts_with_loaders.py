@@ -64,7 +64,9 @@ with backupsync.join() as session:
 """
 
 
-@pytest.mark.parametrize("model", ["model", "torch.compile(model, backend='eager')"], ids=["eager", "compiled"])
+@pytest.mark.parametrize(
+    "model", ["model", "torch.compile(model, backend='eager')"], ids=["eager", "compiled"]
+)
 def test_a_script_without_a_training_loader_may_read_a_validation_batch_in_each_step(jobs, model):
     job = jobs("validates")
     (job.directory / "train.py").write_text(VALIDATES_IN_EACH_STEP.replace("COMPILED", model))

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import numpy as np
 import psutil
 import pytest
 import torch
@@ -18,6 +19,7 @@ from waiting import eventually, runs
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.batches import Batches, EndOfData
+from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.data.loader_pool import LoaderDied
 
 MODULE = """
@@ -98,6 +100,11 @@ class Phased(Dataset):
     def __getitem__(self, index):
         self.phase["seen"] = True  # by this process alone
         return [int(self.images[1, index]), self.phase["difficulty"], *(int(l[index]) for l in self.labels)]
+
+
+class OfLibrary(Augmented):
+    def __getitem__(self, index):
+        return np.get_printoptions()["precision"]
 
 
 class Program:
@@ -302,13 +309,43 @@ def test_changes_to_the_dataset_take_effect_in_the_next_epoch(data, reading):
     assert read(2) == [5, 1, 0, 1, 2]
     dataset.labels[1] = dataset.labels[2]
     dataset.phase["hook"] = lambda: 1
-    assert read(3) == read(4) == [5, 1, 0, 1, 2]
+    assert read(3) == [5, 1, 0, 1, 2]
+    assert read(4) == [5, 1, 0, 2, 2], "the worker should read what it cannot send"
+    assert not loaders()
     ((reason, fact, _),) = reported
     assert reason == "DataSetUnseen"
     assert "lambda" in fact
     del dataset.phase["hook"]
     assert read(6) == [5, 1, 0, 2, 2]
     assert read(4) == [5, 1, 0, 2, 2]
+
+
+@pytest.mark.parametrize("start", ["first", "again", "all"])
+def test_a_worker_reads_a_dataset_itself_whose_loader_processes_get_other_values(data, reading, start):
+    reported = []
+    with np.printoptions(precision=3):
+        options = {
+            "reading": start,
+            "checks": DataChecks(),
+            "notice": lambda *output: reported.append(output),
+        }
+        batches = reading(data.OfLibrary(), 1, **options)
+        batches.begin(job_has_trained=False)
+        values = [
+            micro.data.unique().item() for ticket in range(4) for micro in batches.get(ticket, ticket + 1)
+        ]
+    assert values == [3] * 4
+    assert [reason for reason, _, _ in reported] == ["DataSetUnseen"]
+    assert not loaders()
+
+
+def test_a_replacement_checks_only_examples_of_its_first_mini_batch(data, reading, tmp_path):
+    log = tmp_path / "reads"
+    batches = reading(data.Augmented(str(log)), 1, reading="again", checks=DataChecks())
+    batches.begin(job_has_trained=True)
+    batches.get(0)
+    assert {int(line.split()[0]) for line in log.read_text().splitlines()} == set(batches.indices(0))
+    assert loaders()
 
 
 @pytest.mark.parametrize("workers", [0, 2])

@@ -194,9 +194,10 @@ class Batches:
         """The latest pass over the dataset for which a mini-batch was requested, counted from 0."""
         self._latest: _Key = 0
         """The mini-batch that was requested last."""
-        self._checks_examples = reading == "first"
+        self._is_first = reading == "first"
+        self._checks_examples = True
         """Whether the one-time check that reads a few examples twice has yet to run."""
-        self._compares_workers = total * local_rank.processes > 1
+        self._compares_workers = self._is_first and total * local_rank.processes > 1
         self._has_begun = False
         self._has_read = False
         self._may_need_whole = self._length is not None and has_own_getitems(dataset)
@@ -399,6 +400,9 @@ class Batches:
         try:
             with fork_rng():
                 collated = self._wait_for(key, next_key)
+                if self._check_examples(number):
+                    self._read_in_worker("a loader process lacks a setting, and gets other values")
+                    collated = self._wait_for(key, next_key)
         except Exception as error:
             explain_missing_worker_info(error)
             raise
@@ -412,7 +416,6 @@ class Batches:
         if self._checks is not None:
             shard = key.shard if isinstance(key, DataShardBatch) else None
             self._checks.after_read(number, epoch, collated[0], shard)
-            self._check_examples(number)
         batches = [
             MicroBatch(to_device(data, self._device, self._loader.pin_memory), count, share, epoch)
             for data, count, share, _, _ in collated
@@ -421,17 +424,32 @@ class Batches:
         self._unreadable.clear()
         return batches
 
-    def _check_examples(self, ticket: int) -> None:
+    def _check_examples(self, ticket: int) -> bool:
         """Once, check that a map-style dataset gives the same few examples in two reads and in all processes.
 
-        `ticket` is the index of the mini-batch that was just read. A replacement of the worker skips the
-        check, so that an example that crashes a worker cannot crash its replacements too.
+        Returns whether a loader process gets other values than the worker. `ticket` is the index of the
+        mini-batch that was just read. A replacement of the worker checks only examples of that one, so that
+        an example that crashes a worker cannot crash its replacements too.
         """
         if self._checks is None or not self._checks_examples or not isinstance(self._read, MapReader):
-            return
+            return False
         self._checks_examples = False
-        task = ReadTwice(ticket, tuple(self._sample(0, COMPARED_EXAMPLES)))
-        self._checks.check_examples(self._read, task, self._pool, compares_workers=self._compares_workers)
+        indices = self._sample(0, COMPARED_EXAMPLES) if self._is_first else self.indices(ticket)
+        task = ReadTwice(ticket, tuple(indices[:COMPARED_EXAMPLES]))
+        return self._checks.check_examples(
+            self._read, task, self._pool, compares_workers=self._compares_workers
+        )
+
+    def _read_in_worker(self, cause: str) -> None:
+        """Stop the loader processes for good, because they do not have the dataset as the worker has it."""
+        self.close()
+        self._loader = self._loader.model_copy(update={"workers": 0})
+        self._warn_once(
+            reasons.DATA_SET_UNSEEN,
+            f"the worker reads its data itself, which may be slower, because {cause}",
+            "keep open files and locks out of the dataset, and its settings in its attributes; or set "
+            "spec.training.loader.workers to 0",
+        )
 
     def _wait_for(self, key: _Key, next_key: _Key | None) -> list[Collated]:
         number = _number_of(key)
@@ -653,13 +671,8 @@ class Batches:
         try:
             changed = self._renew(self._pool)
         except ProgramError as error:
-            self._warn_once(
-                reasons.DATA_SET_UNSEEN,
-                "the data loader processes keep reading the original dataset, because the changed dataset "
-                f"cannot be pickled for them: {error.__context__}",
-                "keep open files and locks out of the dataset, or set spec.training.loader.workers to 0",
-            )
-            return
+            self._read_in_worker(f"the changed dataset cannot be pickled: {error.__context__}")
+            changed = True
         if changed:
             self._drop(list(self._pending))
         if changed and self._may_need_whole:

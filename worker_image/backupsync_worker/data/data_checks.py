@@ -136,17 +136,18 @@ class DataChecks:
 
     def check_examples(
         self, reader: MapReader, task: ReadTwice, pool: LoaderPool | None, *, compares_workers: bool
-    ) -> None:
+    ) -> bool:
         """Read a few examples of a map-style dataset twice, to check that all processes get the same values.
 
         `task` has their indices. With `compares_workers`, their hashes are compared with those of other
-        workers. With a `pool`, they are compared with what a loader process reads.
+        workers. Returns whether a loader process of the `pool`, if there is one, gets other values.
         """
         if pool is not None:
-            self._loader_check.begin_dataset(pool, reader, task, compares_workers=compares_workers)
-        elif compares_workers:
+            return self._loader_check.compare_dataset(pool, reader, task, compares_workers=compares_workers)
+        if compares_workers:
             with suppress(Exception):  # the mini-batch that has an unreadable example reports it
                 self._send_all(fingerprints_of_copy(reader, task.indices))
+        return False
 
     def check_stream_in_loader(self) -> None:
         """Hash a streaming dataset when a loader process has received its copy.

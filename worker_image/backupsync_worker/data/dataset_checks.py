@@ -1,7 +1,6 @@
 """Checks that a dataset is the same in every worker and in its loader processes."""
 
 from collections.abc import Callable
-from concurrent.futures import Future
 from contextlib import suppress
 from itertools import islice
 from types import ModuleType
@@ -43,13 +42,6 @@ _STREAM_READS: Final = 100
 """The number of mini-batches after which a worker checks whether the program has changed its iterable
 dataset, of which a loader process reads a copy. Such a change has usually happened by then. The check comes
 sooner if an epoch ends."""
-_LOADER_DIFFERS: Final = (
-    reasons.DATA_SET_UNSEEN,
-    "a loader process has read other values than the worker for the same examples, so it lacks a setting of "
-    "the program, and the job trains on its values",
-    "keep such settings in the dataset's attributes, or make them when its module is imported; or set "
-    "spec.training.loader.workers to 0",
-)
 _STREAM_CHANGED: Final = (
     reasons.DATA_SET_UNSEEN,
     "the program has changed its stream during training, but the loader process reads a copy from the start",
@@ -109,19 +101,16 @@ class LoaderCheck:
     def __init__(self, send: Callable[[DataFingerprint], None], notice: Notice) -> None:
         self._send = send
         self._notice = notice
-        self._reads: tuple[TwoReads, Future[TwoReads]] | None = None
-        """The hashes of a few examples as the worker has read them, and a future with those from a loader
-        process. None if no comparison is pending."""
         self._stream: tuple[Any, bytes] | None = None
         """The worker's own copy of a stream that a loader process reads, and the hash of its pickle at the
         start. None if no check for changes to it is pending."""
         self._count = 0
         self._first_epoch: int | None = None
 
-    def begin_dataset(
+    def compare_dataset(
         self, pool: LoaderPool, reader: MapReader, task: ReadTwice, *, compares_workers: bool
-    ) -> None:
-        """Start to compare a few examples of a map-style dataset between this process and a loader process.
+    ) -> bool:
+        """Return whether a loader process gets other values than this one for a map-style dataset's examples.
 
         `task` selects the examples. With `compares_workers`, their hashes are also sent for comparison with
         other workers; without it, a second copy of the dataset shows whether reading modifies it.
@@ -131,6 +120,7 @@ class LoaderCheck:
         only if reading has not changed the examples here.
         """
         few = task._replace(indices=task.indices[:_LOADER_EXAMPLES])
+        is_stable = False
         with suppress(Exception), pool.copies() as (copy, _):  # it may be readable only there
             assert isinstance(copy, MapReader)
             own = copy(few)
@@ -140,13 +130,13 @@ class LoaderCheck:
             if not compares_workers:
                 self._compare_with_second_copy(pool, task, messages)
             is_stable = own.first == own.second and any(message.kind == "example" for message in messages)
-            if is_stable:
-                self._reads = own, pool.submit(few)
-        if self._reads is not None and _has_own_getstate(reader.dataset):
-            _, answer = self._reads
-            self._reads = None
-            with suppress(Exception):
-                self._reads = reader(few), answer
+        if not is_stable:
+            return False
+        with suppress(Exception):  # the mini-batch that has an unreadable example reports it
+            if _has_own_getstate(reader.dataset):  # the copy may lack the same as the loader process
+                own = reader(few)
+            return _differ(own, pool.submit(few).result())
+        return False
 
     def _compare_with_second_copy(
         self, pool: LoaderPool, task: ReadTwice, messages: list[DataFingerprint]
@@ -176,19 +166,13 @@ class LoaderCheck:
             self._stream = stream, _digest_of(stream)
 
     def after_read(self, epoch: int) -> None:
-        """Count a mini-batch, and run any due check that loader processes see the worker's data.
+        """Count a mini-batch, and check whether the program has changed its stream, if that is due.
 
-        `epoch` is the current pass over the data. An iterable dataset is checked for changes at the latest
-        when a new pass begins.
+        `epoch` is the current pass over the data. The check is due at the latest when a new pass begins.
         """
         self._count += 1
         if self._first_epoch is None:
             self._first_epoch = epoch
-        if self._reads is not None and self._count > 1:
-            own, answer = self._reads
-            self._reads = None
-            if answer.exception() is None and _differ(own, answer.result()):
-                self._notice(*_LOADER_DIFFERS)
         if self._stream is not None and (epoch > self._first_epoch or self._count >= _STREAM_READS):
             stream, digest = self._stream
             self._stream = None
