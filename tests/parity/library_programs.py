@@ -11,7 +11,10 @@ import torch
 
 from backupsync_worker import Program, current_iteration
 
-sys.path.append(str(Path(sys.prefix, "data-libraries")))
+LIBRARIES = Path(sys.prefix, "data-libraries")
+# A job tells a library from the program by the folder's name, so its directory has such a link to them.
+sys.path.insert(0, str(Path(__file__).with_name("site-packages")))
+sys.path.append(str(LIBRARIES))
 LENGTH = 1600
 FILES = 8
 BATCH = 32
@@ -22,6 +25,7 @@ MODULES = {
     "unseeded webdataset": "webdataset",
     "resampled webdataset": "webdataset",
     "litdata": "litdata",
+    "parallel litdata": "litdata",
     "mosaic": "streaming",
     "bare mosaic": "streaming",
     "remote mosaic": "streaming",
@@ -29,7 +33,8 @@ MODULES = {
 }
 
 
-def write_files(library: str, folder: Path) -> None:
+def write_files(library: str, folder: Path, first: int = 0) -> None:
+    """The examples of litdata and mosaicml-streaming are numbered from `first`."""
     folder.mkdir()
     per_file = LENGTH // FILES
     if library == "datasets":
@@ -44,12 +49,12 @@ def write_files(library: str, folder: Path) -> None:
         with webdataset.ShardWriter(str(folder / "%d.tar"), maxcount=per_file, verbose=0) as writer:
             for number in range(LENGTH):
                 writer.write({"__key__": str(number), "txt": "x"})
-    elif library == "litdata":
+    elif "litdata" in library:
         from litdata.streaming import Cache
 
         cache = Cache(str(folder), chunk_size=per_file)
         for number in range(LENGTH):
-            cache[number] = {"number": number}
+            cache[number] = {"number": first + number}
         cache.done()
         cache.merge()
     elif "mosaic" in library:
@@ -59,11 +64,15 @@ def write_files(library: str, folder: Path) -> None:
         columns = {"number": "int"}
         with MDSWriter(out=str(folder), columns=columns, size_limit=4096, compression=compression) as writer:
             for number in range(LENGTH):
-                writer.write({"number": number})
+                writer.write({"number": first + number})
 
 
 def number_of(sample):
     return {"number": int(sample["__key__"])}
+
+
+def first_of(samples):
+    return samples[0]
 
 
 def open_stream(library: str, folder: Path):
@@ -96,6 +105,11 @@ def open_stream(library: str, folder: Path):
             from litdata import StreamingDataset
 
             return StreamingDataset(str(folder), shuffle=True)
+        case "parallel litdata":
+            from litdata import ParallelStreamingDataset, StreamingDataset
+
+            streams = [StreamingDataset(str(folder), shuffle=True, seed=seed) for seed in (1, 2)]
+            return ParallelStreamingDataset(streams, transform=first_of)
         case "mosaic":
             from recipes import MosaicStream
 
@@ -174,5 +188,5 @@ def read_mosaic_in_two_processes() -> None:
 
 
 if __name__ == "__main__":
-    write_files(sys.argv[1], Path("data").absolute())
+    write_files(sys.argv[1], Path("data").absolute(), first=int(sys.argv[2]))
     Path("plain.json").write_text(json.dumps(plain_epochs(sys.argv[1], Path("data").absolute())))

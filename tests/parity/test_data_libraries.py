@@ -22,6 +22,13 @@ pytestmark = pytest.mark.parity
 PAGE = Path(__file__).parents[2] / "docs" / "advanced" / "streams.md"
 
 
+def write_data(job, library, first=0):
+    # In its own process, because the libraries leave files open and keep shared memory.
+    command = [sys.executable, "library_programs.py", library, str(first)]
+    prepared = forked_python.run(command, cwd=job.directory, capture_output=True, text=True)
+    assert prepared.returncode == 0, prepared.stderr
+
+
 def write(job, library, loaders):
     module = MODULES[library]
     if importlib.util.find_spec(module) is None:
@@ -30,10 +37,8 @@ def write(job, library, loaders):
     recipes = [block for block in blocks if re.search(rf"^(import|from) {module}\b", block, re.MULTILINE)]
     (job.directory / "recipes.py").write_text("".join(recipes[:1]))
     shutil.copy(library_programs.__file__, job.directory)
-    # In its own process, because the libraries leave files open and keep shared memory.
-    command = [sys.executable, "library_programs.py", library]
-    prepared = forked_python.run(command, cwd=job.directory, capture_output=True, text=True)
-    assert prepared.returncode == 0, prepared.stderr
+    (job.directory / "site-packages").symlink_to(library_programs.LIBRARIES)
+    write_data(job, library)
     job.write(
         program={
             "entrypoint": "library_programs:Train",
@@ -57,7 +62,7 @@ def trained_in_order(job) -> list[int]:
 
 def warnings(job) -> dict[str, str]:
     """The message of each warning about the data, by its reason."""
-    of_data = {"DataDiffers", "SameMiniBatches", "DataSetUnseen", "StreamReadAgain"}
+    of_data = {"DataDiffers", "SameMiniBatches", "DataSetUnseen", "StreamReadAgain", "DataChanged"}
     return {line.reason: line.fact for line in job.lines(Noticed) if line.reason in of_data}
 
 
@@ -71,6 +76,7 @@ def has_stored_state(job) -> bool:
     [
         *product(["datasets", "webdataset", "litdata", "mosaic", "torchdata"], [0, 1]),
         ("webdataset with shuffle", 0),
+        ("parallel litdata", 0),
         ("bare mosaic", 0),
         ("remote mosaic", 0),
     ],
@@ -88,8 +94,21 @@ def test_two_epochs_with_a_resume_are_those_of_a_dataloader(job, library, loader
     assert sorted(first) == sorted(second) == list(range(LENGTH))
     assert first != second
     assert trained_in_order(job) == first + second
-    expected = {"StreamReadAgain"} if library in ("datasets", "bare mosaic") else set()
+    expected = {"StreamReadAgain"} if library in ("datasets", "parallel litdata", "bare mosaic") else set()
     assert set(warnings(job)) == expected, warnings(job)
+
+
+@pytest.mark.parametrize("library", ["parallel litdata", "bare mosaic"])
+def test_a_resume_with_other_files_is_refused(job, library):
+    write(job, library, 0)
+    (job.directory / "slow").touch()
+    job.start().wait_for_iteration(65)
+    job.stop()
+    (job.directory / "slow").unlink()
+    shutil.rmtree(job.directory / "data")
+    write_data(job, library, first=LENGTH)
+    assert job.run(resume=True) == 1, job.explain()
+    assert failed_with(job)[0] == "DataChanged"
 
 
 def test_two_workers_on_one_machine_can_begin_a_mosaic_stream_at_the_same_time(job):

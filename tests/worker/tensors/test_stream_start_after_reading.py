@@ -1,15 +1,20 @@
 """A changed stream is recognized even if reading it changes the order of its next pass."""
 
 import copy
+import gc
 import itertools
 import os
 import random
+import sys
+import threading
 import time
 from functools import partial
+from types import ModuleType
 
 import numpy as np
 import pytest
 import torch
+from torch.utils.data import IterableDataset
 
 from backupsync_worker.tensors import kept_generators
 
@@ -159,13 +164,136 @@ def test_the_process_id_and_five_digits_are_no_small_seeds(monkeypatch, seed):
     assert resume_sampler("python", 1, seed) == WARNED
 
 
+def add_module(monkeypatch, file, source):
+    file.parent.mkdir(exist_ok=True)
+    file.write_text(source)
+    module = ModuleType(file.stem)
+    module.__file__ = str(file)
+    monkeypatch.setitem(sys.modules, file.stem, module)
+    return module
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        ("seed = int(time.time()) % 1000", WARNED),
+        ("Stream(int(time() * 1000) % 10**4)", WARNED),
+        ("seed = (time.time_ns() + rank) & 0xFFFF", WARNED),
+        ("seed = int(datetime.now().timestamp()) % LIMIT", WARNED),
+        ("seed = datetime.now().second", WARNED),
+        ("seed = os.getpid() % 100", WARNED),
+        ("seed = args.seed or int(time.time())", REFUSED),
+        ("seed = args.seed or int(time.time()) % (2**32 - 1)", REFUSED),
+        ("seed = args.seed or time.time_ns() & 0x7FFFFFFF", REFUSED),
+        ("name = int(time.time() * 1000) % 10**9", REFUSED),
+        ("seed = args.seed or int(time.time()) % (1 << 31)", REFUSED),
+        ("seconds = (time.time() - began) % 60", REFUSED),
+        ("print('%d' % time.time(), step % 10)", REFUSED),
+        ("time.time() % is no Python", REFUSED),
+    ],
+)
+def test_another_small_seed_only_warns_if_the_program_reduces_the_clock(
+    monkeypatch, tmp_path, code, expected
+):
+    monkeypatch.setattr(os, "getpid", lambda: 7)
+    add_module(monkeypatch, tmp_path / "users_settings.py", code)
+    assert resume_sampler("number", 1, 2) == expected
+
+
+@pytest.mark.parametrize("kind", ["number", *PLAIN_GENERATORS])
+def test_a_program_that_reduces_the_clock_is_refused_other_data_with_the_same_seed(
+    monkeypatch, tmp_path, kind
+):
+    add_module(monkeypatch, tmp_path / "users_settings.py", "run = int(time.time()) % 1000")
+    assert resume_sampler(kind, 1, 2) == WARNED
+    assert resume_sampler(kind, 1, 1, first=100) == REFUSED
+
+
+def test_a_library_that_reduces_the_clock_excuses_no_seed(monkeypatch, tmp_path):
+    monkeypatch.setattr(os, "getpid", lambda: 7)
+    add_module(monkeypatch, tmp_path / "site-packages" / "ports.py", "port = int(time.time()) % 1000")
+    assert resume_sampler("number", 1, 2) == REFUSED
+
+
+class RemovesItsFile(Numbers):
+    def __init__(self, file):
+        super().__init__()
+        self.file = file
+
+    def __del__(self):
+        self.file.unlink(missing_ok=True)
+
+
+def test_the_copy_for_the_comparison_does_not_release_what_the_stream_uses(tmp_path):
+    before = Worker(Numbers())
+    before.read(0)
+    file = tmp_path / "cache"
+    file.touch()
+    resumed = Worker(Mixture(RemovesItsFile(file)))
+    assert resumed.batches.has_stream_changed(start_of(before)) is False
+    gc.collect()
+    assert file.exists()
+
+
+READS_AHEAD = """
+import threading
+from torch.utils.data import IterableDataset
+
+class ReadsAhead(IterableDataset):
+    prepared = 0
+
+    def __iter__(self):
+        if self.done is not None:
+            threading.Thread(target=self.done.wait).start()
+        return iter(range(1000))
+"""
+
+
+class Mixture(IterableDataset):
+    def __init__(self, *sources):
+        self.sources = list(sources)
+        self.experience = []
+
+    def __iter__(self):
+        return iter(self.sources[0])
+
+
+@pytest.mark.parametrize(
+    ("folder", "has_thread", "feeds_wrapper", "is_fed"),
+    [
+        ("site-packages", True, False, False),
+        ("site-packages", True, True, True),
+        ("site-packages", False, False, True),
+        ("project", True, False, True),
+    ],
+)
+def test_what_a_librarys_threads_change_in_its_stream_is_not_taken_for_training(
+    monkeypatch, tmp_path, folder, has_thread, feeds_wrapper, is_fed
+):
+    module = add_module(monkeypatch, tmp_path / folder / "reads_ahead.py", READS_AHEAD)
+    exec(READS_AHEAD, vars(module))
+    done = threading.Event()
+    source = module.ReadsAhead()
+    source.done = done if has_thread else None
+    stream = Mixture(Mixture(source))
+    worker = Worker(stream)
+    try:
+        for ticket in range(3):
+            worker.read(ticket, ticket + 1)
+            source.prepared += 1
+            stream.experience += [ticket] * feeds_wrapper
+    finally:
+        done.set()
+    assert (start_of(worker).digests == b"") is is_fed
+
+
 class SeedsEachPassByTheSecond(Numbers):
     def __iter__(self):
         return iter(random.Random(int(time.time())).choices(self.numbers, k=LENGTH))
 
 
 class SharesItsEpoch(Numbers):
-    """Its copies count their passes together, as those of mosaicml-streaming do."""
+    """Its copies count their passes together."""
 
     epochs = itertools.count()
 
@@ -173,8 +301,45 @@ class SharesItsEpoch(Numbers):
         return iter(random.Random(next(self.epochs)).sample(self.numbers, LENGTH))
 
 
-@pytest.mark.parametrize("create", [SeedsEachPassByTheSecond, SharesItsEpoch])
-def test_other_examples_that_differ_between_two_reads_cause_a_warning(create):
+class SharesNextEpoch(Numbers):
+    """Its copies share that property, as those of mosaicml-streaming do."""
+
+    def __init__(self, numbers):
+        super().__init__(numbers)
+        epochs = [0]
+        self.epochs = lambda: epochs
+
+    @property
+    def next_epoch(self):
+        return self.epochs()[-1]
+
+    @next_epoch.setter
+    def next_epoch(self, epoch):
+        self.epochs().append(epoch)
+
+    def __iter__(self):
+        self.next_epoch += 1
+        return iter(random.Random(self.next_epoch).sample(self.numbers, LENGTH))
+
+
+def test_a_stream_whose_copies_share_its_next_epoch_is_compared_and_keeps_that_epoch():
+    before = Worker(SharesNextEpoch(range(LENGTH)))
+    before.read(0)
+    changed = SharesNextEpoch(range(5000, 5000 + LENGTH))
+    assert Worker(changed).batches.has_stream_changed(start_of(before)) is True
+    assert changed.next_epoch == 1
+
+
+class CannotBeCopied(Numbers):
+    def __init__(self):
+        super().__init__(range(1, LENGTH))
+
+    def __deepcopy__(self, _):
+        raise TypeError("it holds a connection")
+
+
+@pytest.mark.parametrize("create", [SeedsEachPassByTheSecond, SharesItsEpoch, CannotBeCopied])
+def test_other_examples_that_a_second_read_does_not_confirm_cause_a_warning(create):
     before = Worker(Numbers())
     before.read(0)
     resumed = Worker(create())

@@ -180,14 +180,13 @@ class StreamReader:
 
     def _compare_start(self, saved: bytes, *, has_state: bool) -> StartComparison:
         count = len(saved) // DIGEST_BYTES
-        try:
+        unread = None
+        with suppress(Exception):  # copying can raise anything
             unread = copy_of_stream(self._dataset)  # first, as a read may advance its generator or its epoch
-        except Exception:  # without a second read, a change cannot be told from random examples
-            return "same"
         read_copy = partial(start_of_copy, unread, self.batching, self.micro_batch_size, count)
         start = self._start
         # A restore needs the stream unread. Otherwise a copy is not read, as it may share its epoch.
-        if has_state and self.uses_state and not start.digests:
+        if has_state and self.uses_state and unread is not None and not start.digests:
             own = read_copy()
         else:
             self._record_start(count)
@@ -195,6 +194,8 @@ class StreamReader:
             saved = saved if start.is_complete else saved[: len(own)]
         if own is None or start.is_fed or not is_other_start(saved, own):
             return "same"
+        if unread is None:  # without a second read, a change cannot be told from random examples
+            return "unsure"
         time.sleep(1 - time.time() % 1)  # so that `int(time.time())` gives another seed
         again = read_copy()  # a stream that draws from the clock or the system's entropy differs every time
         return "unsure" if again is None or is_other_start(own[: len(saved)], again) else "other"

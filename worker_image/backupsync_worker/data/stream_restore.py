@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
+from torch.utils.data import IterableDataset
 
 from backupsync_worker.data.hugging_face import has_shuffle_buffer
 from backupsync_worker.data.state_encoding import decode_state, encode_state, example_bytes, values_in
@@ -37,6 +38,9 @@ _SHARED_TYPES: Final = (
     type(threading.Lock()),
     type(threading.RLock()),
 )
+_never_deleted: Final[list[Any]] = []
+"""The copies of streams that have a `__del__`, which may release what the original still uses. That of
+mosaicml-streaming would let the next worker on this machine take its shared memory."""
 
 
 class InexactRestoreError(UnusableStateError):
@@ -174,7 +178,10 @@ def copy_of_stream(dataset: Any, *, shares_kept_generators: bool = True) -> Any:
             shared[id(value)] = value
         else:
             pending += gc.get_referents(value)
-    return copy.deepcopy(dataset, shared)
+    copied = copy.deepcopy(dataset, shared)
+    streams = (value for value in shared.values() if issubclass(type(value), IterableDataset))
+    _never_deleted.extend(stream for stream in streams if hasattr(stream, "__del__"))
+    return copied
 
 
 def _is_shared(value: Any) -> bool:
