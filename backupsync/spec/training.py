@@ -244,7 +244,8 @@ class TrainingSpec(SpecModel):
     """Whether torch may use only deterministic algorithms, which a bit-exact replay needs on a GPU. Steps may
     be slower, and an operation without such an algorithm raises an error. Defaults to false."""
     autocast: Literal["None", "bfloat16", "float16"] = "None"
-    """Data type for `torch.autocast` in the forward pass and the loss."""
+    """Data type for `torch.autocast` in the forward pass and the loss, and in `evaluate` if the model has
+    half-precision parameters."""
     threads: int | None = Field(default=None, ge=1, le=1024)
     """Number of intra-op threads per worker process. Defaults to its share of the machine's or pod's CPUs."""
     loader: LoaderSpec = LoaderSpec()

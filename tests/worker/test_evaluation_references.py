@@ -291,3 +291,22 @@ def test_a_program_that_is_its_own_model_keeps_its_notes():
     run = create_evaluator(program, program.evaluate)
     assert [run(1), run(1)] == [{"count": 1}, {"count": 2}]
     assert program.training
+
+
+@pytest.mark.parametrize("embedding_dtype", [torch.bfloat16, torch.float32])
+def test_only_a_model_with_half_precision_parameters_is_evaluated_under_autocast(embedding_dtype):
+    tokens = torch.arange(16)
+
+    def evaluate(model):
+        return {"loss": nn.functional.cross_entropy(model(tokens), tokens).item()}
+
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(16, 8).to(embedding_dtype), nn.Linear(8, 16))
+    with torch.autocast("cpu", torch.bfloat16, enabled=embedding_dtype is torch.bfloat16):
+        expected = evaluate(model)
+    document = manifest()
+    document["spec"]["training"]["autocast"] = "bfloat16"
+    flat = FlatModel(model, "float32", 4096)
+    evaluator = Evaluator(flat, evaluate, BackupSyncJob.model_validate(document).spec)
+    answer = evaluator.run(4, [bytes(flat.moving())], None, lambda: None)
+    assert (answer.error, answer.metrics) == (None, expected)

@@ -40,6 +40,7 @@ class Program(ABC):
 
     - `evaluate(self, model) -> dict[str, float]` returns validation metrics. It runs in eval mode without
       gradients, on a copy of the model (with the averaged parameters, if the job keeps an average).
+      It runs under `training.autocast` if the model has half-precision parameters, and otherwise without.
       Meanwhile, hooks and the modules and parameters that you keep on `self` see that copy's state. Changes
       to the model are undone afterwards, but not those to an object that your program also holds, such as a
       configuration. The copy has its own `Parameter` objects, so look them up by name in each evaluation.

@@ -4,6 +4,7 @@ import logging
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
@@ -20,6 +21,7 @@ from backupsync.wire.schema import Schema
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.program_errors import trim_traceback
 from backupsync_worker.telemetry.metric_validation import MAX_ERROR_LENGTH, split_metrics, summarize_problems
+from backupsync_worker.tensors.accumulation import autocast_context
 from backupsync_worker.tensors.eval_model_copy import (
     copy_model,
     copy_plain_attributes,
@@ -34,6 +36,7 @@ from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 from backupsync_worker.training.evaluation_hooks import EvaluationHooks
 
 _HOOK_KEY = -1
+_HALF_PRECISION = (torch.float16, torch.bfloat16)
 
 _check: ContextVar[Callable[[], None]] = ContextVar("check", default=lambda: None)
 """The function that runs before each module's forward during an evaluation, to handle the aggregator's
@@ -67,6 +70,7 @@ class Evaluator:
         self._watched = frozenset(spec.watched.values())
         self._trained = trained
         self._seed = spec.training.seed
+        self._autocast = spec.training.autocast
         self._model = model
         self._wire = spec.aggregation.wire
         self._program = getattr(evaluate, "__self__", None)
@@ -148,13 +152,19 @@ class Evaluator:
         has_hooks = self._model._forward_hooks or self._model._forward_pre_hooks
         model = self._model if has_hooks else self._copy
         try:
-            with torch.no_grad(), use_copied_state(pairs), self._hooks.installed():
+            with torch.no_grad(), use_copied_state(pairs), self._hooks.installed(), self._precision():
                 model.eval()
                 return split_metrics(self._evaluate(model), self._watched)
         finally:
             self._hooks.renew_training_hooks()
             if self._program is self._model:  # it must not forget what `evaluate` has noted on `self`
                 copy_plain_attributes(self._model, self._copy)
+
+    def _precision(self) -> AbstractContextManager[Any]:
+        """Return the job's autocast if the model may need it to run; others keep their full precision."""
+        if any(parameter.dtype in _HALF_PRECISION for parameter in self._copy.parameters()):
+            return autocast_context(self._autocast, self._flat.device)
+        return nullcontext()
 
     def run(
         self,
