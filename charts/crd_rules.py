@@ -281,6 +281,8 @@ def _is_default(path: str, field: Schema) -> str:
     for rule in defaults.RULES:
         if rule.otherwise is not None and path == f"self.{rule.path}":
             return f"(!has({path}) || {path} == {json.dumps(rule.otherwise)})"
+    if path == "self.training.evaluation.deadlineSeconds":
+        return f"(!has({path}) || {path} == {features.STORED_EVALUATION_DEADLINE})"
     if "default" not in field:
         return f"!has({path})"
     if "properties" in field:

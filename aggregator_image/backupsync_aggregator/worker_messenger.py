@@ -10,11 +10,12 @@ from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
 from backupsync.wire.schema import Schema, shared_buffers
 from backupsync.wire.shared_memory import SharedMemory
+from backupsync_aggregator.checkpoints.tensor_files import Tensors
 from backupsync_aggregator.network.peers import Lease, Peer, Peers
 from backupsync_aggregator.network.transport import Sender, delta_messages
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.store.interface import NamedTensors, ParameterStore
+from backupsync_aggregator.store.interface import ParameterStore
 
 LeaveReason = Literal["succeeded", "failed", "suspended", "fenced", "restart", "scaled"]
 
@@ -99,11 +100,11 @@ class Messenger:
             self._send_moving(peer, effect.iteration, store)
 
     def send_evaluation(
-        self, peer: Peer, iteration: int, store: ParameterStore, earlier: NamedTensors | None = None
+        self, peer: Peer, iteration: int, store: ParameterStore, earlier: Tensors | None = None
     ) -> None:
         """Send a worker the parameters to evaluate, and the request to evaluate them.
 
-        These are the current parameters, or `earlier` to repeat an evaluation that a restart has interrupted.
+        These are the current parameters, or `earlier` to repeat an evaluation that was interrupted.
         """
         self.send_layout(peer, store)
         self._send_frozen(peer, store)

@@ -158,10 +158,32 @@ UNKNOWN_METRIC = groups.FAILED.declare(
 )
 NO_VALID_EVALUATION = groups.FAILED.declare(
     "NoValidEvaluation",
-    "`training.stopWhen` or `checkpoint.best` is set, and the job's first three evaluations raised an "
-    "exception, or returned something other than a number for that metric. Evaluations that passed their "
-    "deadline or lost their worker do not count.",
+    "`training.stopWhen` or `checkpoint.best` is set, and three evaluations in a row raised an exception, or "
+    "returned something other than a number for that metric. Evaluations that passed their deadline or lost "
+    "their worker do not count.",
     remedy="Correct the error in the message, and resume from the checkpoint.",
+)
+EVALUATION_LOST = groups.FAILED.declare(
+    "EvaluationLost",
+    "An evaluation that `training.stopWhen` or `checkpoint.best` needs has lost the worker of one rank three "
+    "times, or no worker came to run the final one. It is only a warning if a resumed job cannot read the "
+    "parameters that were being evaluated at its checkpoint, and evaluates the checkpoint's own instead.",
+    remedy="See in the workers' logs why they were lost, and resume from the checkpoint. For the warning, "
+    "check the object store, or the [size of the volume](../advanced/volume-size.md).",
+    also=[groups.TRAINING_WARNINGS],
+)
+NO_BEST_MODEL = groups.FAILED.declare(
+    "NoBestModel",
+    "Training is complete and the final model is saved, but no evaluation gave a finite value for the metric "
+    "of `checkpoint.best`.",
+    remedy="See the job's warnings. After a correction, resuming the job evaluates the final model.",
+)
+BEST_MODEL_LOST = groups.FAILED.declare(
+    "BestModelLost",
+    "Training is complete and the final model is saved, but the best model is gone: its aggregator exited "
+    "before it could write it, or the checkpoint directory was emptied. No later model was as good.",
+    remedy="Use the final model, or `model-best.safetensors` if it exists, which has the best of the others. "
+    "Check the object store or the volume.",
 )
 EPOCHS_UNKNOWN = groups.FAILED.declare(
     "EpochsUnknown",

@@ -191,30 +191,6 @@ STEPS_BEYOND_DATA = groups.TRAINING_WARNINGS.declare(
     "pass between exchanges.",
     remedy="Lower `localSteps` or `batchSize`.",
 )
-NOTHING_TO_GO_BY = groups.TRAINING_WARNINGS.declare(
-    "NothingToGoBy",
-    "An evaluation failed, so `stopWhen` and `checkpoint.best` could not use it.",
-    remedy="Correct `evaluate`, or raise `evaluation.deadlineSeconds` if the message names it.",
-)
-NO_BEST_MODEL = groups.TRAINING_WARNINGS.declare(
-    "NoBestModel",
-    "The job has succeeded without `model-best.safetensors`, because no evaluation gave a finite value for "
-    "the metric of `checkpoint.best`.",
-    remedy="See the job's other warnings. After a correction, resuming the job evaluates the final model.",
-)
-BEST_MODEL_LOST = groups.TRAINING_WARNINGS.declare(
-    "BestModelLost",
-    "A best model could not be written, and its aggregator has exited.",
-    remedy="It cannot be recovered. Check the object store or the volume.",
-)
-EVALUATION_LOST = groups.TRAINING_WARNINGS.declare(
-    "EvaluationLost",
-    "An earlier iteration got no score, and may have been the best model. Either the worker that evaluated "
-    "it was lost, or the evaluation was running at the checkpoint and its parameters could not be saved or "
-    "read. The current parameters are evaluated instead.",
-    remedy="Check why the worker was lost. After a resume, check the object store, or the "
-    "[size of the volume](../advanced/volume-size.md).",
-)
 EXCHANGE_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
     "ExchangeBottleneck",
     "In the median of the last 100 iterations, workers waited for the exchange for so long that more shards "

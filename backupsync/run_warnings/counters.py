@@ -14,7 +14,7 @@ from msgspec import Struct
 from backupsync import reasons
 from backupsync.batch_ranges import batch_index
 from backupsync.run_warnings.bottleneck import RecentIterations
-from backupsync.run_warnings.evaluation_errors import exception_of
+from backupsync.run_warnings.evaluation_errors import exception_of, is_lost
 from backupsync.trace import (
     Evaluation,
     Gradient,
@@ -146,6 +146,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """The number of evaluations that failed or timed out. Those that were cancelled because the job stopped
     do not count."""
     unevaluated_last: str = ""
+    lost_evaluation: int | None = None
+    """The iteration of the latest evaluation if that lost its worker. A repeat of it counts in its place."""
     unsaved: int = 0
     """Checkpoints that could not be written."""
     unsaved_last: str = ""
@@ -278,7 +280,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
                 # With `dropLast` or another size, the next epoch repeats this warning if it still holds.
                 self.noticed.pop(reasons.SHORT_BATCH_LEFT_OUT, None)
             case Resumed():
-                # The job's next end repeats this warning if it still holds.
+                # An earlier version only warned of this. The job's next end fails if it still holds.
                 self.noticed.pop(reasons.NO_BEST_MODEL, None)
                 self.noticed.pop(reasons.RESUME_ITERATION_USED, None)  # each aggregator checks this itself
                 self.noticed.pop(reasons.BEST_MODEL_ABANDONED, None)  # the job may go back again
@@ -404,8 +406,13 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         self.busy.pop(line.iteration - _KEPT_ITERATIONS, None)
 
     def _evaluation(self, line: Evaluation) -> None:
+        if line.error in CANCELLED_EVALUATIONS:
+            return
+        if line.iteration == self.lost_evaluation:
+            self.unevaluated -= 1
+        self.lost_evaluation = line.iteration if is_lost(line.error) else None
         if line.error is None:
             self.evaluated += 1
-        elif line.error not in CANCELLED_EVALUATIONS:
+        else:
             self.unevaluated += 1
             self.unevaluated_last = exception_of(line.error)

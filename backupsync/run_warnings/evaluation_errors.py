@@ -3,6 +3,8 @@
 from itertools import dropwhile
 from typing import Final
 
+from backupsync.wire.messages import EVALUATION_ABORTED
+
 WORKER_LEFT: Final = "the worker left"
 WORKER_NEEDED: Final = "the evaluating worker is needed for training, because too few other workers are live"
 _DEADLINE_FIELD: Final = "training.evaluation.deadlineSeconds"
@@ -14,6 +16,11 @@ job's status."""
 def deadline_error(seconds: float) -> str:
     """Return the error message for an evaluation that has taken longer than its limit of `seconds`."""
     return f"the evaluation took longer than spec.{_DEADLINE_FIELD} = {seconds:g}"
+
+
+def is_lost(error: str | None) -> bool:
+    """Return whether an evaluation with this `error` has lost its worker, and so may be repeated."""
+    return error is not None and (error == EVALUATION_ABORTED or error.startswith(WORKER_LEFT))
 
 
 def exception_of(error: str) -> str:
@@ -31,6 +38,9 @@ def remedy_for(error: str) -> str:
         return f"raise spec.{_DEADLINE_FIELD}, or evaluate on fewer examples"
     if WORKER_NEEDED in error:
         return "add a backup worker, or find out why workers were missing"
-    if error.startswith(WORKER_LEFT):
-        return "`backupsync logs JOB --all` shows why; if it repeats, `evaluate` may need too much memory"
+    if is_lost(error):
+        return (
+            "`backupsync logs JOB --all` shows why; `evaluate` may need too much memory, or work for longer "
+            "than spec.aggregation.wire.stallSeconds without calling the model"
+        )
     return "correct `evaluate`; `backupsync logs JOB --all` shows its errors"

@@ -7,8 +7,14 @@ from pydantic import BaseModel, ValidationError, ValidationInfo, field_validator
 from pydantic.alias_generators import to_camel, to_snake
 from pydantic_core import InitErrorDetails, to_jsonable_python
 
-from backupsync.spec.features import DDP_TRAINING_FIELDS, UNUSED_WITH_DDP, allowed_with_ddp, error_with_ddp
-from backupsync.spec.training import OptimizerSpec, TrainingSpec
+from backupsync.spec.features import (
+    DDP_TRAINING_FIELDS,
+    STORED_EVALUATION_DEADLINE,
+    UNUSED_WITH_DDP,
+    allowed_with_ddp,
+    error_with_ddp,
+)
+from backupsync.spec.training import EvaluationSpec, OptimizerSpec, TrainingSpec
 
 LEFT_TO_SCRIPT: Final = frozenset(TrainingSpec.model_fields) - set(DDP_TRAINING_FIELDS)
 """The fields of `training` that a DDP job's manifest must not set, because its script decides them."""
@@ -38,6 +44,8 @@ class DdpTrainingSpec(ScriptTrainingSpec):
     @classmethod
     def _left_to_the_script(cls, given: Any, info: ValidationInfo) -> Any:
         name = info.field_name or ""
+        if given == EvaluationSpec(deadline_seconds=STORED_EVALUATION_DEADLINE):
+            return given
         if given != TrainingSpec.model_fields[name].default:  # the API server fills in the defaults
             raise ValueError(error_with_ddp(f"training.{to_camel(name)}"))
         return given

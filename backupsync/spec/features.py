@@ -367,6 +367,8 @@ UNUSED_WITH_DDP: Final[Mapping[str, tuple[str, ...]]] = {
     ),
 }
 """The fields outside `training` that have no meaning in a DDP job, by the explanation in their error."""
+STORED_EVALUATION_DEADLINE: Final = 300.0
+"""The `training.evaluation.deadlineSeconds` that an earlier CRD has written into its jobs, DDP jobs too."""
 _ALLOWED_WITH_DDP: Final[Mapping[str, Any]] = {
     "aggregation.mode": "Sync",
     "aggregation.shards": 1,

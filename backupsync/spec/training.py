@@ -117,9 +117,9 @@ class EvaluationSpec(SpecModel):
     """Iterations between evaluations; 0 evaluates only at the end."""
     every_epochs: int | None = Field(default=None, ge=1)
     """Epochs between evaluations. The dataset must have a length."""
-    deadline_seconds: float = Field(default=300.0, gt=0)
+    deadline_seconds: float | None = Field(default=None, gt=0)
     """Seconds after which an evaluation is aborted. It then has no result for `stopWhen` or
-    `checkpoint.best`."""
+    `checkpoint.best`. If unset, there is no limit."""
 
 
 class StopSpec(SpecModel):

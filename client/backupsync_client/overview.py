@@ -209,8 +209,7 @@ def _how_to_get_results(job: Job, succeeded: Condition) -> str:
             f"fetch the best model ({best}) with `backupsync get-model NAME --best`, or the last one without "
             "--best"
         )
-    has_tried_to_keep_best = any(remark.reason == reasons.NO_BEST_MODEL for remark in job.remarks)
-    if succeeded.reason == reasons.STOPPED_EARLY and not has_tried_to_keep_best:
+    if succeeded.reason == reasons.STOPPED_EARLY:
         return (
             "fetch the last model with `backupsync get-model NAME`; to keep the best one too, set "
             "checkpoint.best in the next run"

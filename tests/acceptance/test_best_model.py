@@ -27,6 +27,13 @@ def test_a_stop_during_an_evaluation_does_not_lose_the_best_model(jobs):
     assert load_file(job.directory / "out" / BEST)["step"] == 40
 
 
+def test_the_final_evaluation_is_repeated_by_the_replacement_of_the_only_worker(jobs):
+    job = write(jobs("killed"), "KilledAtForty", iterations=40)
+    assert job.run() == 0, job.explain()
+    assert str(job.lines(Ended)[-1].best) == "error 0 at iteration 40"
+    assert load_file(job.directory / "out" / BEST)["step"] == 40
+
+
 def test_a_job_fails_after_three_errors_in_evaluate_and_continues_once_it_is_corrected(jobs):
     job = write(
         jobs("raises"), "OneValuePerClass", iterations=200, stopWhen=LOWEST_ERROR | {"noBetterFor": 2}

@@ -193,12 +193,11 @@ def test_a_best_model_that_was_refused_is_written_with_the_next_checkpoint(s3, a
     s3.before = lambda _: "AccessDenied"
     assert not evaluate(saver, 1)
     assert not evaluate(saver, 2)
-    waiting = saver.best.unwritten.best
-    assert mentions(saver.best.lost(waiting, 0).fact, "best model", "wer 1", "iteration 1")
+    assert mentions(saver.best.missing().fact, "best model", "wer 1", "iteration 1")
     s3.before = lambda _: None
     saver.save_when_due(1, model(9))
     assert weight_at(f"{address}/model-best.safetensors") == 1
-    assert saver.best.lost(waiting, 0) is None
+    assert saver.best.missing() is None
 
 
 def test_parameters_under_evaluation_are_stored_only_while_the_newest_checkpoint_needs_them(address):

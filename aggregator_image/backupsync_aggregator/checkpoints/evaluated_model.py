@@ -1,4 +1,4 @@
-"""Keeps the parameters of a running evaluation beside the checkpoints, since they may be the best model.
+"""Keeps the parameters of a running evaluation beside the checkpoints, so that a resumed job repeats it.
 
 With backup workers, training continues during an evaluation, so a checkpoint has newer parameters.
 """

@@ -17,6 +17,7 @@ from backupsync import reasons
 from backupsync.best_and_mean_metrics import Best
 from backupsync.checkpoints.layout import AVERAGED, BEST, BEST_KEY, EVALUATING, ITERATION_KEY, MODEL
 from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
+from backupsync.run_warnings.evaluation_errors import is_lost
 from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation, Noticed
 from backupsync.wire.frames import Buffer
@@ -85,7 +86,7 @@ def _tensors(slots: tuple[Slot, ...], data: Buffer) -> Iterator[tuple[Slot, torc
 
 
 class HeldModel(NamedTuple):
-    """The parameters of an iteration that is being evaluated, kept in case they are the best model."""
+    """The parameters of an iteration that is being evaluated, which may be the best, or be needed again."""
 
     iteration: int
     state_dict: Callable[[], Tensors]
@@ -113,78 +114,74 @@ class BestModelTracker:
     It holds on to parameters while they are evaluated, and to the best ones until they are written to a file.
     """
 
-    def __init__(self, spec: BestSpec | None = None, head: bytes = b"") -> None:
-        """Start from the score of the saved best model; `head` is the start of its file, or empty."""
+    def __init__(self, spec: BestSpec | None = None, head: bytes = b"", *, holds: bool = True) -> None:
+        """Start from the score of the saved best model; `head` is the start of its file, or empty.
+
+        `holds` says whether the job needs the parameters that are being evaluated.
+        """
         self.written = _parse_score(head)
         self.unwritten: BestModel | None = None
         self._spec = spec
+        self._holds = holds
+        self._lost: Best | None = None
         self.held: HeldModel | None = None
-        self.restored: dict[str, torch.Tensor] | None = None
-        """The parameters of an evaluation that an earlier aggregator left unfinished, as loaded from their
-        file. None once that evaluation has ended, or if there was none."""
 
     def hold(self, state_dict: Callable[[], Tensors], iteration: int = 0) -> None:
-        """Keep the parameters that are being evaluated, in case they turn out to be the best model.
+        """Keep the parameters that are being evaluated, to save them as the best or to evaluate them again.
 
-        `state_dict` returns them, as they were at `iteration`. A job without `checkpoint.best` keeps nothing.
+        `state_dict` returns them, as they were at `iteration`.
         """
-        self.held = None if self._spec is None else HeldModel(iteration, state_dict)
-        self.restored = None
-
-    def restore(self, tensors: dict[str, torch.Tensor], iteration: int) -> None:
-        """Keep the parameters of an interrupted evaluation, which may yet become the best model.
-
-        A resuming aggregator passes them in, if a stop or a crash cut short the evaluation of `iteration`.
-        """
-        self.hold(lambda: tensors, iteration)
-        self.restored = tensors
+        self.held = HeldModel(iteration, state_dict) if self._holds else None
 
     def record_evaluation(self, line: Evaluation) -> None:
         """Keep the evaluated parameters as the best model if this result is the best; else drop them.
 
-        Those of a cancelled evaluation stay, so that the last checkpoint saves them for the resumed job.
+        Those of a cancelled or lost evaluation stay, so that this job or the resumed one can repeat it.
         """
-        if line.error in CANCELLED_EVALUATIONS:  # the last checkpoint saves them for the resumed job
+        if line.error in CANCELLED_EVALUATIONS or is_lost(line.error):
             return
         spec = self._spec
         if spec is not None and spec.metric in line.metrics:
             self.record_score(Best(spec.metric, spec.direction, line.metrics[spec.metric], line.iteration))
-        self._release()
+        self.held = None
 
     def record_score(self, score: Best) -> None:
         """Keep the evaluated parameters as the best model if `score` is the best; else drop them."""
         if self.held is not None and score.beats(self.unwritten.best if self.unwritten else self.written):
             self.unwritten = BestModel(score, self.held.state_dict)
-        self._release()
-
-    def _release(self) -> None:
         self.held = None
-        self.restored = None
 
-    def lost(self, unwritten: object, at: float) -> Noticed | None:
-        """Return a warning if the previous aggregator exited before it could write a new best model.
+    def note_lost(self, best: Best | None) -> None:
+        """Note the score of a model that the job no longer has, such as one that was never written."""
+        spec = self._spec
+        if best is None or spec is None or (best.metric, best.direction) != (spec.metric, spec.direction):
+            return
+        if best.beats(self._lost):
+            self._lost = best
 
-        `unwritten` is that model's score as saved in the checkpoint, or None. Returns None unless it beats
-        the best model on disk. `at` is the warning's timestamp.
-        """
-        best = msgspec.convert(unwritten, Best | None)
-        if best is None or self._spec is None or not best.beats(self.written):
-            return None
-        fact = f"the aggregator exited before it could write the best model ({best})"
-        remedy = f"that model cannot be recovered; {BEST} holds the best model that was written"
-        return Noticed(
-            at=at, iteration=best.iteration, reason=reasons.BEST_MODEL_LOST, fact=fact, remedy=remedy
-        )
+    @property
+    def owed(self) -> Best | None:
+        """The best score so far if no file has its model, for the next aggregator to know; else None."""
+        unwritten = None if self.unwritten is None else self.unwritten.best
+        if self._lost is not None and self._lost.beats(unwritten or self.written):
+            return self._lost
+        return unwritten
 
     def missing(self) -> reasons.Remark | None:
-        """Return a warning, for the end of the job, if it should have a best model and has none."""
-        if self._spec is None or self.written is not None:
+        """Return why a job fails that has made its last writes, but lacks its best model; else None."""
+        if self._spec is None:
             return None
-        fact = (
-            f"spec.checkpoint.best.metric = {self._spec.metric!r}: no evaluation gave a finite value for "
-            f"it, so {BEST} was not written"
-        )
-        remedy = "use the final model; once evaluations work, --resume evaluates it"
+        field = f"spec.checkpoint.best.metric = {self._spec.metric!r}"
+        if self.owed is not None:
+            fact = f"{field}: the best model ({self.owed}) could not be written or was deleted, and is lost"
+            remedy = "use the final model, which is saved"
+            if self.written is not None:
+                remedy = f"use the final model, or {BEST} ({self.written})"
+            return reasons.Remark(reasons.BEST_MODEL_LOST, fact, remedy)
+        if self.written is not None:
+            return None
+        fact = f"{field}: no evaluation gave a finite value for it, so {BEST} was not written"
+        remedy = "the final model is saved; once `evaluate` returns that metric, --resume evaluates it"
         return reasons.Remark(reasons.NO_BEST_MODEL, fact, remedy)
 
     def not_evaluated(self, iteration: int, at: float) -> Noticed | None:

@@ -108,10 +108,13 @@ class Saver:
         best: BestSpec | None = None,
         *,
         every_seconds: float | None = None,
+        stops_early: bool = False,
     ) -> None:
         self.interval = CheckpointInterval(every, every_seconds)
-        self.best = BestModelTracker(best, directory.head(BEST, HEAD_BYTES) if directory and best else b"")
-        self._evaluated = EvaluatedModelFile(directory) if directory and best else None
+        head = directory.head(BEST, HEAD_BYTES) if directory and best else b""
+        needs_evaluations = stops_early or best is not None
+        self.best = BestModelTracker(best, head, holds=needs_evaluations)
+        self._evaluated = EvaluatedModelFile(directory) if directory and needs_evaluations else None
         self.slow = ""
         """The text of the warning that training loses much time to checkpoints; empty if it loses little."""
         self.wait_cause = ""
@@ -205,6 +208,7 @@ class Saver:
         self._due_since = time.monotonic()
         try:
             if not directory.head(BEST, 1):
+                self.best.note_lost(self.best.written)
                 self.best.written = None
             if not directory.listing().current:
                 self.newest = None
@@ -460,6 +464,7 @@ class Saver:
         """
         if isinstance(self._directory, CheckpointStore):
             self._directory.store.retries.extend(_FINAL_RETRY_SECONDS)
+        self.best.held = None
         if self._evaluated is not None and self._evaluated.delete():
             self.mark_outdated()  # the newest checkpoint still waits for that evaluation
 

@@ -53,6 +53,15 @@ class StreamedTensor(NamedTuple):
 Tensors = Mapping[str, torch.Tensor | StreamedTensor]
 
 
+def whole(tensor: torch.Tensor | StreamedTensor) -> torch.Tensor:
+    """Return a tensor in this process's memory, reading it if it is streamed."""
+    if isinstance(tensor, torch.Tensor):
+        return tensor
+    data = bytearray().join(tensor.read())
+    flat = torch.frombuffer(data, dtype=tensor.dtype) if data else torch.empty(0, dtype=tensor.dtype)
+    return flat.reshape(tensor.shape)
+
+
 def write_tensors(path: Path, tensors: Tensors, metadata: Mapping[str, str]) -> str:
     """Durably write a new safetensors file and return its SHA-256 (hex). Raises OSError.
 

@@ -138,10 +138,10 @@ def load_earlier_model(
 ) -> dict[str, torch.Tensor] | None:
     """Load the state dict of `iteration`, whose evaluation was running when checkpoint `loaded` was written.
 
-    It may yet become the best model. Return None if the checkpoint directory in `claim` has no such state
-    dict, or the job has no `checkpoint.best`.
+    Return None if the checkpoint directory in `claim` has no such state dict, or the job has neither
+    `stopWhen` nor `checkpoint.best`.
     """
-    if iteration is None or loaded is None or claim.directory is None or spec.checkpoint.best is None:
+    if iteration is None or loaded is None or claim.directory is None or not spec.watched:
         return None
     return EvaluatedModelFile(claim.directory).load(iteration, loaded.model_state.schema)
 

@@ -300,6 +300,7 @@ class Service:
             hooks,
             checkpoint.best,
             every_seconds=checkpoint.every_seconds,
+            stops_early=self._spec.training.stop_when is not None,
         )
         self._metrics.checkpoint_interval.set(checkpoint.every_seconds or 0)
         closing.callback(self._saver.abandon_write)
@@ -530,12 +531,12 @@ class Service:
         self._recorder.open(None if self._recorder.exists else self._header(), line)
         if rollback_warning is not None:
             self._recorder.write(rollback_warning)
-        unwritten = loaded.progress.get("unwritten_best")
-        if lost := self._saver.best.lost(unwritten, line.at):
-            if lost.iteration == loaded.iteration:
-                self._unwritten_best = msgspec.convert(unwritten, Best)
-            else:
-                self._recorder.write(lost)
+        self._saver.best.note_lost(msgspec.convert(loaded.progress.get("unwritten_best"), Best | None))
+        owed = self._saver.best.owed
+        if owed is not None and owed.iteration == loaded.iteration:
+            self._unwritten_best = owed
+        elif owed is not None:
+            _log.warning("the best model (%s) is lost; the job fails unless a later one is as good", owed)
         self._warn(loaded.warnings)
         if loaded.skipped:
             self._recorder.write(skipped_warning(loaded, line.at))
@@ -578,7 +579,7 @@ class Service:
 
     def _restore_evaluation(self, iteration: int, state_dict: dict[str, torch.Tensor] | None) -> None:
         if state_dict is not None:
-            self._saver.best.restore(state_dict, iteration)
+            self._saver.best.hold(lambda: state_dict, iteration)
         elif warning := self._saver.best.not_evaluated(iteration, self._clock.now()):
             self._recorder.write(warning)
 
@@ -614,7 +615,6 @@ class Service:
 
     def _progress(self) -> dict[str, Any]:
         """Return the part of a checkpoint that is not tensors."""
-        unwritten = self._saver.best.unwritten
         given_up = self._round.given_up if isinstance(self._round, Round) else GivenUp()
         counters = self._recorder.counters
         counters = msgspec.structs.replace(  # a resumed job tries these again
@@ -633,7 +633,7 @@ class Service:
             ),
             "lost_examples": self._round.lost.final if isinstance(self._round, Round) else 0,
             "chosen": list(self._round.chosen) if isinstance(self._round, Round) else [],
-            "unwritten_best": msgspec.to_builtins(unwritten.best) if unwritten else None,
+            "unwritten_best": msgspec.to_builtins(self._saver.best.owed),
             "plateau": msgspec.to_builtins(self._round.plateau) if isinstance(self._round, Round) else {},
             "epoch": self._launch.epoch,
             RUN: self._launch.uid,

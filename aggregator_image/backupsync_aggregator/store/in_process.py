@@ -19,13 +19,13 @@ from backupsync_aggregator.checkpoints.model_change_migration import (
 from backupsync_aggregator.checkpoints.model_files import named_tensors
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import SavedState, restore
+from backupsync_aggregator.checkpoints.tensor_files import Tensors, whole
 from backupsync_aggregator.checkpoints.warm_start import WarmStartSource
 from backupsync_aggregator.checkpoints.warm_start_state import initial_digest, warm_start
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.store.base import StoreBase
 from backupsync_aggregator.store.incoming_gradients import IncomingGradients
-from backupsync_aggregator.store.interface import NamedTensors
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.flat_storage import section_of
 from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
@@ -112,7 +112,8 @@ class InProcessStore(StoreBase):
         self._saver.best.hold(partial(named_tensors, self.parameters, section), iteration)
         return section
 
-    def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
+    def repeat_evaluation(self, state_dict: Tensors) -> memoryview:
         """Return the bytes to send a worker so that it evaluates the earlier parameters in `state_dict`."""
         schema = self.parameters.schema
-        return section_of(schema, schema.moving, {**self.parameters.buffers.program_state(), **state_dict})
+        tensors = {name: whole(tensor) for name, tensor in state_dict.items()}
+        return section_of(schema, schema.moving, self.parameters.buffers.program_state() | tensors)

@@ -7,21 +7,18 @@ The store's own methods take decisions and return scalars. Tensor bytes pass onl
 from collections.abc import Mapping
 from typing import Protocol
 
-import torch
-
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import Buffers, Chunk, Commit, Roles
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
+from backupsync_aggregator.checkpoints.tensor_files import Tensors
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import GradientResent, MemberId, Prepared
 from backupsync_aggregator.store.shard_traffic import WorkerConnections
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.compression import QuantizedParameters
 from backupsync_aggregator.tensors.learning_rate import LearningRate
-
-NamedTensors = Mapping[str, torch.Tensor]
 
 
 class GradientReceiver(Protocol):
@@ -194,7 +191,7 @@ class ParameterStore(Protocol):
     def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the packed parameters to evaluate, and keep them in case they are the best model."""
 
-    def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
+    def repeat_evaluation(self, state_dict: Tensors) -> memoryview:
         """Return the bytes to send a worker so that it evaluates the earlier parameters in `state_dict`.
 
         With shards, these are only the buffers, and the shards are sent their slices of the rest.

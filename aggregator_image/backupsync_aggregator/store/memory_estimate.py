@@ -78,7 +78,7 @@ class _Sizes:
     moving_average: int
     evaluated: int
     """The bytes held for an evaluation: the moving average of the weights, which is sent to the evaluating
-    worker, and the parameters that are kept in case they get the best score so far."""
+    worker, and the parameters that are kept for `stopWhen` and `checkpoint.best`."""
     step_temporaries: int
 
     @property
@@ -253,7 +253,7 @@ def _sizes(spec: JobSpec, schema: Schema, workers: int, optimizer_bytes: Mapping
         master_weights=_master_bytes(entry for entry in stepped if entry.dtype in ("bfloat16", "float16")),
         optimizer=round(sum(elements(entry) * optimizer_bytes[entry.name] for entry in stepped)),
         moving_average=_master_bytes(stepped) if has_average else 0,
-        evaluated=parameters * (has_average + (spec.checkpoint.best is not None)),
+        evaluated=parameters * (has_average + bool(spec.watched)),
         step_temporaries=whole_tensor_copies * largest_tensor,
     )
 

@@ -21,13 +21,13 @@ from backupsync.wire.frames import Buffer
 from backupsync.wire.schema import Schema, Slot
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import SavedState, build_document, state_key
+from backupsync_aggregator.checkpoints.tensor_files import Tensors, whole
 from backupsync_aggregator.checkpoints.warm_start import WarmStartSource
 from backupsync_aggregator.checkpoints.warm_start_state import load_with_warm_start
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import Prepared
 from backupsync_aggregator.store.base import StoreBase
-from backupsync_aggregator.store.interface import NamedTensors
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 from backupsync_aggregator.store.shard_traffic import ShardedGradients, WorkerConnections
 from backupsync_aggregator.store.shard_transfer import Writer
@@ -219,13 +219,13 @@ class ShardedStore(StoreBase):
     def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the bytes of the model's buffers for a worker to evaluate; the shards send it the rest.
 
-        With `checkpoint.best`, the shards also keep these parameters in case they are the best model.
+        With `stopWhen` or `checkpoint.best`, the shards also keep these parameters until the result is known.
         """
-        if self.spec.checkpoint.best is not None:
+        if self.spec.watched:
             self._saver.best.hold(self.parameters.snapshot(averaged=True).state_dict, iteration)
         return self.parameters.published()
 
-    def repeat_evaluation(self, state_dict: NamedTensors) -> memoryview:
+    def repeat_evaluation(self, state_dict: Tensors) -> memoryview:
         """Prepare to repeat an interrupted evaluation of the earlier model `state_dict`.
 
         The shards get their slices of its parameters. Returns the bytes of its buffers, which the aggregator
@@ -235,11 +235,11 @@ class ShardedStore(StoreBase):
         writer = Writer(self._parts)
         with self._saver.busy():
             for entry in schema.trainable:
-                self.parameters.state.scatter(
-                    writer, shard.EARLIER + entry.name, entry, state_dict[entry.name]
-                )
-        tensors = {**self.parameters.buffers.program_state(), **state_dict}
-        return section_of(schema, schema.buffer_slots, tensors)
+                value = whole(state_dict[entry.name])
+                self.parameters.state.scatter(writer, shard.EARLIER + entry.name, entry, value)
+            tensors = {**self.parameters.buffers.program_state(), **state_dict}
+            buffers = {entry.name: whole(tensors[entry.name]) for entry in schema.buffers}
+        return section_of(schema, schema.buffer_slots, buffers)
 
 
 def _views(section: Buffer, slots: tuple[Slot, ...]) -> dict[str, torch.Tensor]:

@@ -50,6 +50,6 @@ def _use_one_process(spec: dict[str, Any], original: JobSpec) -> None:
 
 def _remove_deadlines(spec: dict[str, Any]) -> None:
     spec["runPolicy"] = {}
-    spec["training"]["evaluation"]["deadlineSeconds"] = _NEVER_SECONDS
+    spec["training"]["evaluation"]["deadlineSeconds"] = None
     spec["aggregation"]["belowQuorum"] = {"deadlineSeconds": _NEVER_SECONDS}
     spec["aggregation"]["wire"] |= {"timeoutSeconds": _WIRE_TIMEOUT_SECONDS, "stallSeconds": _NEVER_SECONDS}

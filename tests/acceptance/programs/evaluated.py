@@ -1,5 +1,7 @@
 """Programs whose evaluations are slow or wrong."""
 
+import os
+import signal
 import time
 from pathlib import Path
 
@@ -33,6 +35,17 @@ class BestAtForty(backupsync.Program):
                 model(torch.ones(4))
                 time.sleep(0.01)
         return {"error": abs(model.step - 40)}
+
+
+class KilledAtForty(BestAtForty):
+    """Its first evaluation of iteration 40 kills its worker."""
+
+    def evaluate(self, model):
+        marker = FOLDER / "evaluating-40"
+        if model.step == 40 and not marker.exists():
+            marker.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return super().evaluate(model)
 
 
 class OneValuePerClass(BestAtForty):

@@ -25,3 +25,13 @@ def test_each_unused_field_is_reported_with_its_path_and_value():
 def test_a_job_with_its_defaults_filled_in_is_valid():
     job = check_manifest(job_document({}, DDP | {"worker": {"processes": 8}}))
     assert check_manifest(job.model_dump(mode="json", by_alias=True)) == job
+
+
+def test_only_the_evaluation_deadline_that_an_earlier_crd_has_stored_is_accepted():
+    def check(seconds):
+        evaluation = {"everyIterations": 0, "deadlineSeconds": seconds}
+        return check_manifest(job_document({}, DDP | {"training": {"evaluation": evaluation}}))
+
+    check(300)
+    with pytest.raises(ManifestError, match="remove the field"):
+        check(301)

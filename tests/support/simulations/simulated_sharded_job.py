@@ -209,11 +209,11 @@ class ShardedJob:
         self.network.run_until(lambda: self.iteration >= goal or self.ended or self.loss)
         assert not self.loss
 
-    def finish(self) -> None:
-        """Run until the job has succeeded and the workers have exited."""
+    def finish(self, outcome: str = "Succeeded") -> None:
+        """Run until the job has ended with `outcome` and the workers have exited."""
         workers = [one for name, one in self.network.processes.items() if name.startswith("worker")]
         self.network.run_until(lambda: self.loss or not any(one.alive for one in workers))
-        assert (self.loss, self.status.phase) == ("", "Succeeded")
+        assert (self.loss, self.status.phase) == ("", outcome)
 
     def exit_code(self, name: str):
         self.network.run_until(lambda: not self.network.processes[name].alive)

@@ -650,6 +650,7 @@ class WorkerLoop:
         if answer.error is not None:
             self._member.poll()  # if a lost shard interrupted it, this raises, and the evaluation is repeated
         self._member.send(answer)
+        self._member.check_stop()  # or it would be asked to repeat the evaluation that SIGTERM has aborted
         self._member.ready(at_once=True)
 
     def _run_evaluation(self, evaluator: Evaluator, iteration: int, moving: Sequence[Buffer]) -> Evaluated:

@@ -11,11 +11,12 @@ from backupsync_aggregator.round.effects import Finish
 
 from ...round_dsl import Job, member
 
+LIMITED = {"everyIterations": 1, "deadlineSeconds": 300}
 PATIENT = {"noBetterFor": 2, "direction": "Minimize"}
 
 
 def early_stopping_job(rule, origin=None, **training):
-    training |= {"evaluation": {"everyIterations": 1}, "stopWhen": {"metric": "m", **rule}}
+    training = {"evaluation": {"everyIterations": 1}, "stopWhen": {"metric": "m", **rule}} | training
     return Job(1, training=training, origin=origin).start()
 
 
@@ -138,13 +139,13 @@ def test_errors_end_no_job_that_does_not_depend_on_evaluations():
 
 
 @pytest.mark.parametrize("value", [1.0, math.nan])
-def test_errors_end_no_job_that_has_had_a_result_even_before_a_resume(value):
+def test_only_three_errors_in_a_row_end_the_job(value):
     first = early_stopping_job({"below": 0.0})
+    fail(first, 2)
     scores(first, value)
-    fail(first, 4)
     resumed = early_stopping_job({"below": 0.0}, Origin(evaluations=first.round.evaluations))
-    fail(resumed, 4)
-    assert (first.round.phase, resumed.round.phase) == ("Training", "Training")
+    fail(resumed, 3)
+    assert resumed.emitted.finish == ("Failed", "NoValidEvaluation")
 
 
 def test_the_first_errors_are_counted_across_a_resume():
@@ -156,7 +157,7 @@ def test_the_first_errors_are_counted_across_a_resume():
 
 
 def test_timeouts_and_lost_workers_are_not_counted_as_errors():
-    job = early_stopping_job(PATIENT)
+    job = early_stopping_job(PATIENT, evaluation=LIMITED)
     fail(job, 2)
     for _ in range(3):
         job.push(0)
@@ -189,19 +190,7 @@ def test_an_invalid_value_of_the_watched_metric_counts_as_an_error_and_the_other
     assert "m is a dict" in job.round.message
 
 
-def test_an_evaluation_that_passes_its_deadline_warns_with_the_field_and_its_value():
-    job = early_stopping_job(PATIENT)
+def test_an_evaluation_that_passes_its_deadline_is_recorded_with_the_field_and_its_value():
+    job = early_stopping_job(PATIENT, evaluation=LIMITED)
     job.push(0)
-    emitted = job.tick(300)
-    [warning] = emitted.lines(Noticed)
-    assert "training.evaluation.deadlineSeconds = 300" in emitted.lines(Evaluation)[0].error
-    assert mentions(warning.fact, "deadlineSeconds = 300", "training.stopWhen")
-    assert "raise spec.training.evaluation.deadlineSeconds" in warning.remedy
-
-
-def test_a_failed_evaluation_names_the_fields_that_depended_on_it():
-    job = early_stopping_job(PATIENT)
-    job.push(0)
-    assert (
-        job.evaluated(0, error="KeyError").lines(Noticed)[0].fact.endswith("no result for training.stopWhen")
-    )
+    assert "training.evaluation.deadlineSeconds = 300" in job.tick(300).lines(Evaluation)[0].error

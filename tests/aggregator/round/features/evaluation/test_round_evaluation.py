@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.trace import Evaluation, Noticed
+from backupsync.trace import Evaluation
 
 from ...round_dsl import Job
 
@@ -88,6 +88,15 @@ def test_it_is_aborted_at_its_deadline():
     assert "deadline" in evaluations(job)[0][2]
 
 
+@pytest.mark.parametrize("iterations", [1, 5], ids=["final", "periodic"])
+def test_by_default_it_has_no_deadline(iterations):
+    job = Job(workers=1, training={"iterations": iterations, "evaluation": {"everyIterations": 1}}).start()
+    job.push(0)
+    assert job.tick(1e6).effects == []
+    job.evaluated(0, loss=1.0)
+    assert evaluations(job) == [(1, 0, None)]
+
+
 def test_an_answer_that_comes_after_the_abort_is_not_counted():
     job = every(1)
     job.push(0, 1)
@@ -139,18 +148,6 @@ def test_an_evaluation_that_chooses_the_best_model_outlasts_the_last_backup():
     assert evaluations(job) == [(1, evaluator, None)]
 
 
-@pytest.mark.parametrize("moves_on", [False, True])
-def test_an_iteration_whose_evaluator_is_lost_is_named_if_it_gets_no_score(moves_on):
-    job = choosing_the_best(backups=1)
-    (evaluator,) = job.push(0, 1).evaluating
-    job.leave(evaluator)
-    while moves_on and job.round.iteration == 1:
-        job.push(*(rank for rank in range(3) if rank != evaluator))
-    job.enter(evaluator)
-    facts = [line.fact for line in job.emitted.lines(Noticed) if line.reason == "EvaluationLost"]
-    assert ["evaluation of iteration 1 was lost" in fact for fact in facts] == ([True] if moves_on else [])
-
-
 def test_a_program_with_nothing_to_evaluate_is_not_asked_again():
     job = every(1)
     job.push(0, 1)
@@ -184,8 +181,8 @@ def test_the_final_parameters_are_evaluated_once_before_the_job_finishes():
     assert evaluations(job) == [(1, 0, None)]
 
 
-def ended_while_evaluating():
-    training = {"iterations": 2, "evaluation": {"everyIterations": 1}}
+def ended_while_evaluating(**evaluation):
+    training = {"iterations": 2, "evaluation": {"everyIterations": 1, **evaluation}}
     job = Job(workers=1, backups=1, training=training).start()
     assert job.push(0).evaluating == [0]
     job.push(1)
@@ -204,7 +201,7 @@ def test_a_running_evaluation_comes_to_its_end_before_the_final_one():
 def test_a_failing_running_evaluation_does_not_prevent_the_final_one():
     assert ended_while_evaluating().evaluated(0, error="KeyError").evaluating == [1]
     assert ended_while_evaluating().leave(0).evaluating == [1]
-    assert ended_while_evaluating().tick(300).evaluating == [1], "the evaluation should have a deadline"
+    assert ended_while_evaluating(deadlineSeconds=300).tick(300).evaluating == [1]
 
 
 def test_a_program_without_metrics_is_not_asked_for_final_ones():
