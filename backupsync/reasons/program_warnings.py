@@ -56,11 +56,9 @@ SCRIPT_FAILED_ON_IDLE_WORKER = groups.PROGRAM_WARNINGS.declare(
 )
 SCRIPT_CUT_OFF = groups.PROGRAM_WARNINGS.declare(
     "ScriptCutOff",
-    "A thread or an `atexit` function was still running `wire.stallSeconds` after the script's last line, "
-    "and was stopped. A thread that ran alongside the loop is stopped after 10 s if it only waits for a "
-    "queue or an event.",
-    remedy="Wait for it in the script, or set `runPolicy.afterLoopSeconds`. Make a prefetcher a daemon "
-    "thread.",
+    "A thread that ran alongside the training loop, such as a prefetcher, only waited for a queue or an "
+    "event for 10 s after the script's last line, and was stopped. Plain Python would wait for it for ever.",
+    remedy="Make a prefetcher a daemon thread. If the thread has work left, wait for it in the script.",
 )
 SCRIPT_THREAD_FAILED = groups.PROGRAM_WARNINGS.declare(
     "ScriptThreadFailed",
@@ -81,9 +79,10 @@ LOGGED_AFTER_TRAINING = groups.PROGRAM_WARNINGS.declare(
 )
 FINAL_PARAMETERS_MISSING = groups.PROGRAM_WARNINGS.declare(
     "FinalParametersMissing",
-    "A worker could not load the final parameters, for example because a shard without a mirror failed after "
-    "the last update. The code after its training loop has used older ones.",
-    remedy="Use the job's `model.safetensors`, which `backupsync get-model` fetches.",
+    "The script left its loop with `break`, and replaced or converted parameters before the job had ended. "
+    "Its model therefore keeps older values than the final ones.",
+    remedy="Change the model after the `with` block, or use the job's `model.safetensors`, which "
+    "`backupsync get-model` fetches.",
 )
 TRAINS_WITHOUT_JOINING = groups.PROGRAM_WARNINGS.declare(
     "TrainsWithoutJoining",

@@ -59,14 +59,32 @@ def test_a_worker_that_is_sent_no_final_parameters_keeps_its_last_ones(aggregato
 
 
 def test_the_worker_does_not_wait_for_final_parameters_from_an_aggregator_that_is_gone(
-    aggregator, start, line, moving, caplog
+    aggregator, start, line, moving
 ):
     worker, found = worker_at_end(aggregator, start, line)
     gone = Region("/proc/0/fd/0", 1, len(moving))
     aggregator.send(Parameters(aggregator.epoch, 1, "moving", 0, len(moving), gone))
     aggregator.dismiss(result=1)
     aggregator.disconnect()
+    with pytest.raises(ConnectionError, match=r"final parameters.*model\.safetensors"):
+        worker.join()
+    assert (found, worker.session.succeeded) == ([], False), "the code after the loop must not run"
+
+
+def test_a_script_may_convert_its_model_after_it_has_left_its_loop(aggregator, start, line, moving, caplog):
+    def body(session):
+        session.attach(line, line_data())
+        for _ in session:
+            session.push(square(line, session.batch()))
+            break
+        line.half()
+
+    worker = start(model=line, body=body)
+    aggregator.welcome()
+    aggregator.one_iteration(0, 0)
+    aggregator.receive(Ready)
+    aggregator.parameters(1, moving)
+    aggregator.dismiss(result=1)
     worker.join()
-    assert worker.session.exit_code == Exit.SUCCESS
-    assert not found[0].any()
-    assert "could not load the final parameters" in caplog.text
+    assert worker.session.succeeded
+    assert "FinalParametersMissing" in caplog.text

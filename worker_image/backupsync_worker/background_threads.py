@@ -7,10 +7,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from backupsync import reasons
-from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.patches import Patch
-from backupsync.runtime.process import fast_exit
-from backupsync.spec import JobSpec
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.stacks import read_stacks
 
@@ -41,18 +38,11 @@ def report_thread_errors(succeeded: Callable[[], bool]) -> None:
     Patch.SCRIPT_ERRORS.replace(threading, "excepthook", hook)
 
 
-def finish_background_work(spec: JobSpec, training_threads: Collection[threading.Thread]) -> None:
+def finish_background_work(training_threads: Collection[threading.Thread]) -> None:
     """Wait for executors, threads and `atexit` functions, as the interpreter would at exit.
 
-    If that takes longer than `wire.stallSeconds`, the process warns and exits, unless
-    `runPolicy.afterLoopSeconds` is set. `training_threads` already ran during the training loop, and are
-    given up on sooner if they are blocked.
+    `training_threads` already ran during the training loop, and are given up on if they are blocked.
     """
-    seconds = spec.aggregation.wire.stall_seconds
-    limit = threading.Timer(seconds, _give_up, (seconds,))
-    limit.daemon = True
-    if spec.run_policy.after_loop_seconds is None:
-        limit.start()
     for shut_down in getattr(threading, "_threading_atexits", ()):  # concurrent.futures; each one blocks
         threading.Thread(target=shut_down, daemon=True).start()
     if blocked := _join_threads(training_threads):
@@ -63,7 +53,6 @@ def finish_background_work(spec: JobSpec, training_threads: Collection[threading
             "stop the thread in the script, or make it a daemon thread if only the training loop needs it",
         )
     atexit._run_exitfuncs()
-    limit.cancel()
 
 
 def _join_threads(training_threads: Collection[threading.Thread]) -> list[threading.Thread]:
@@ -93,18 +82,6 @@ def _is_blocked(thread: threading.Thread) -> bool:
         return False
     innermost = stack.frames[-1]
     return innermost.file == threading.__file__ and "wait" in innermost.function
-
-
-def _give_up(seconds: float) -> None:
-    _warn(
-        reasons.SCRIPT_CUT_OFF,
-        f"a thread or an atexit function was still running {seconds:g} s after the last line of the script, "
-        "and was stopped",
-        "wait for it in the script, or set spec.runPolicy.afterLoopSeconds to the time that it needs",
-    )
-    NOTE_SENDER.flush()
-    atexit._clear()
-    fast_exit(Exit.SUCCESS)
 
 
 def _warn(reason: reasons.Reason, fact: str, remedy: str) -> None:

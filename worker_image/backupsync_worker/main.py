@@ -114,7 +114,7 @@ def run_user_code(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) ->
     code = run_script(launch, spec.program)
     session = current()
     if session is not None and session.succeeded:
-        finish_background_work(spec, session.training_threads)
+        finish_background_work(session.training_threads)
         session.checks.arguments.check_at_end()
     return code
 

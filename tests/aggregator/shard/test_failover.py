@@ -126,14 +126,13 @@ def test_the_job_waits_for_scripts_whose_final_parameters_are_slow_to_arrive(mon
 
 
 @pytest.mark.parametrize("also_lost", ["shard 2.1", AGGREGATOR])
-def test_a_worker_that_cannot_get_the_final_parameters_warns_and_exits(also_lost, caplog, monkeypatch):
+def test_a_worker_that_cannot_get_the_final_parameters_raises(also_lost, monkeypatch):
     with ShardedJob(mirrors=True, training={"iterations": 2}) as job:
         withhold_the_result_of_shard_1(job, monkeypatch)
         job.network.kill(job.shard(1))
         job.network.kill(also_lost)
         job.finish()
-        assert job.exit_code("worker 0") is Exit.SUCCESS
-        assert mentions(caplog.text, "FinalParametersMissing", "model.safetensors")
+        assert mentions(str(job.exit_code("worker 0")), "final parameters", "model.safetensors")
 
 
 def test_a_wrongly_suspected_shard_discards_its_state_and_is_filled_again():

@@ -188,6 +188,13 @@ def test_a_stopped_script_can_tell_that_its_model_is_unfinished(job):
     assert "`if session.succeeded:`" in job.output
 
 
+def test_a_thread_that_outlives_the_script_is_not_taken_for_a_hang(job):
+    wire = {"heartbeatSeconds": 0.5, "timeoutSeconds": 5, "stallSeconds": 5}
+    rest = 'threading.Timer(6, (HERE / "uploaded").touch).start()'
+    assert write(job, LOOP + rest, aggregation={"workers": 1, "wire": wire}).run("-q") == 0
+    assert ((job.directory / "uploaded").exists(), reasons(job)) == (True, [])
+
+
 def test_threads_of_the_loop_are_awaited_unless_they_are_blocked_forever(job):
     before = """
 import concurrent.futures, queue, yaml, backupsync_worker.background_threads
@@ -211,3 +218,18 @@ concurrent.futures.ThreadPoolExecutor(1, "prefetcher").submit(lambda: [batches.p
     assert (job.directory / "saved").read_text() == "- a\n- list\n"
     assert reasons(job) == ["ArgsNotRead", "LoggedAfterTraining", "ScriptCutOff", "ScriptThreadFailed"]
     assert "the thread prefetcher_0 was still blocked" in job.output
+
+
+def test_a_job_fails_and_keeps_its_model_if_a_script_gets_no_final_parameters(job):
+    before = """
+from backupsync_worker.training.worker_loop import WorkerLoop
+
+load = WorkerLoop._load
+WorkerLoop._load = lambda self, *rest: self._member.inbox.leave is None and load(self, *rest)
+"""
+    write(job, before + LOOP + '(HERE / "saved").touch()', checkpoint={"path": str(job.directory / "out")})
+    assert job.run("-q") == 1
+    assert "ScriptFailed" in job.output
+    assert "has not received the final parameters" in " ".join(job.output.split())
+    assert (job.directory / "out" / "model.safetensors").exists()
+    assert not (job.directory / "saved").exists()

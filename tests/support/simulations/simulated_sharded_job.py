@@ -298,7 +298,7 @@ class ShardedJob:
                 member.join(loop.model_info())
             try:
                 self._train(steps, model, launch.rank)
-            except ShardsUnreachable as error:
+            except (ShardsUnreachable, ConnectionError) as error:
                 return error
         return loop.exit_code
 

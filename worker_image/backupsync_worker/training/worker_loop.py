@@ -459,24 +459,28 @@ class WorkerLoop:
     def _load_final_parameters(self, iteration: int) -> bool:
         """Load the job's final parameters into the model, for a script that may use it after its loop.
 
-        Returns whether they were loaded. A failure is only a warning.
+        Returns whether they were loaded. Raises ConnectionError if they have not arrived, so that the script
+        does not go on with older ones.
         """
         if self._flat.changes is None or not self._flat.changes.custom_loop:
             return False
         try:
-            loaded = self._load(iteration)
-            if not loaded and self._member.fetch_result_again():
-                loaded = self._load(iteration)
-            problem = "" if loaded else "they were not received"
-        except ProgramError as error:  # the job has succeeded, so a problem with this copy is not fatal
-            problem = str(error)
-        if problem:
+            if self._load(iteration) or (self._member.fetch_result_again() and self._load(iteration)):
+                return True
+        except ProgramError as error:  # the script has left its loop, and may have converted its model
             self._member.notice(
                 reasons.FINAL_PARAMETERS_MISSING,
-                f"at least one worker could not load the final parameters into its model ({problem[:500]})",
-                "read them from the job's model.safetensors instead",
+                f"the script has changed its model, so it did not get the final parameters ({error!s:.500})",
+                "change the model after the `with` block, or read the job's model.safetensors",
             )
-        return not problem
+            return False
+        self.exit_code = Exit.CRASHED
+        if self._spec.program.script is not None:
+            self._member.leave_loop()
+        raise ConnectionError(
+            "this worker has not received the final parameters, so the code after the training loop cannot "
+            "run; they are in the job's model.safetensors, which `backupsync get-model` fetches"
+        )
 
     def _load(self, iteration: int, overlap: ForwardOverlap | None = None) -> bool:
         """Load the parameters of `iteration` into the model. Returns False if they are incomplete.
