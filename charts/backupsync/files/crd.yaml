@@ -1066,8 +1066,8 @@ spec:
               fieldPath: .training.emaDecay
             - rule: >-
                 !has(self.program.ddp) || !self.program.ddp || !has(self.training) || (self.training.evaluation.everyIterations
-                == 0 && !has(self.training.evaluation.everyEpochs) && self.training.evaluation.deadlineSeconds
-                == 300.0)
+                == 0 && !has(self.training.evaluation.everyEpochs) && (!has(self.training.evaluation.deadlineSeconds)
+                || self.training.evaluation.deadlineSeconds == 300.0))
               message: >-
                 with program.ddp, the script decides this: remove the field, and set it in the script
               fieldPath: .training.evaluation
@@ -1923,11 +1923,10 @@ spec:
                       deadlineSeconds:
                         description: >-
                           Seconds after which an evaluation is aborted. It then has no result for `stopWhen`
-                          or `checkpoint.best`.
+                          or `checkpoint.best`. If unset, there is no limit.
                         type: number
                         minimum: 0
                         exclusiveMinimum: true
-                        default: 300.0
                   device:
                     description: >-
                       Device to train on: auto, cpu, cuda or cuda:INDEX. Unless it is cpu, a pod with
@@ -1942,7 +1941,9 @@ spec:
                       an error. Defaults to false.
                     type: boolean
                   autocast:
-                    description: Data type for `torch.autocast` in the forward pass and the loss.
+                    description: >-
+                      Data type for `torch.autocast` in the forward pass and the loss, and in `evaluate`
+                      if the model has half-precision parameters.
                     type: string
                     enum:
                     - None
