@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 from backupsync.checkpoints.layout import EVALUATING
 from backupsync.errors import CheckpointError
-from backupsync.wire.schema import Schema
+from backupsync.wire.schema import Schema, is_program_state
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, HeldModel
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
@@ -33,7 +33,7 @@ def write_evaluated_model(held: HeldModel, folder: Path) -> list[str]:
 
     Raises OSError.
     """
-    write_tensors(folder / EVALUATING, held.state_dict(), {"format": "pt", _KEY: str(held.iteration)})
+    write_tensors(folder / EVALUATING, held.evaluated(), {"format": "pt", _KEY: str(held.iteration)})
     return [EVALUATING]
 
 
@@ -77,7 +77,9 @@ class EvaluatedModelFile:
             _log.warning("%s cannot be read: %s", EVALUATING, error)
             return None
         shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
-        return tensors if all(shapes.get(entry.name) == entry.shape for entry in schema.entries) else None
+        # Program state may have been added to the schema since.
+        entries = (entry for entry in schema.entries if not is_program_state(entry.name))
+        return tensors if all(shapes.get(entry.name) == entry.shape for entry in entries) else None
 
     def _map(self) -> dict[str, torch.Tensor]:
         if isinstance(self._directory, CheckpointDirectory):

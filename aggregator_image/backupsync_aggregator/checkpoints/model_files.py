@@ -21,7 +21,7 @@ from backupsync.run_warnings.evaluation_errors import is_lost
 from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation, Noticed
 from backupsync.wire.frames import Buffer
-from backupsync.wire.schema import Slot, without_program_state
+from backupsync.wire.schema import Slot, is_program_state, without_program_state
 from backupsync_aggregator.checkpoints.serialization import State
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, write_tensors
 from backupsync_aggregator.tensors.flat_storage import copy_in, slot_view
@@ -90,6 +90,12 @@ class HeldModel(NamedTuple):
 
     iteration: int
     state_dict: Callable[[], Tensors]
+    program_state: Tensors
+    """The numbers and non-persistent buffers of that iteration, which no model file has."""
+
+    def evaluated(self) -> Tensors:
+        """Return all that `evaluate` was given."""
+        return {**self.state_dict(), **self.program_state}
 
 
 class BestModel(NamedTuple):
@@ -126,12 +132,25 @@ class BestModelTracker:
         self._lost: Best | None = None
         self.held: HeldModel | None = None
 
-    def hold(self, state_dict: Callable[[], Tensors], iteration: int = 0) -> None:
+    def hold(
+        self,
+        state_dict: Callable[[], Tensors],
+        iteration: int = 0,
+        program_state: Mapping[str, torch.Tensor] | None = None,
+    ) -> None:
         """Keep the parameters that are being evaluated, to save them as the best or to evaluate them again.
 
-        `state_dict` returns them, as they were at `iteration`.
+        `state_dict` returns them, as they were at `iteration`. `program_state` is copied.
         """
-        self.held = HeldModel(iteration, state_dict) if self._holds else None
+        if self._holds:
+            copied = {name: tensor.clone() for name, tensor in (program_state or {}).items()}
+            self.held = HeldModel(iteration, state_dict, copied)
+
+    def restore(self, tensors: dict[str, torch.Tensor], iteration: int) -> None:
+        """Keep the saved `tensors` of the evaluation of `iteration`, which a stop or a crash cut short."""
+        program_state = {name: tensor for name, tensor in tensors.items() if is_program_state(name)}
+        state_dict = {name: tensor for name, tensor in tensors.items() if name not in program_state}
+        self.hold(lambda: state_dict, iteration, program_state)
 
     def record_evaluation(self, line: Evaluation) -> None:
         """Keep the evaluated parameters as the best model if this result is the best; else drop them.

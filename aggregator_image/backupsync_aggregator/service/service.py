@@ -579,7 +579,7 @@ class Service:
 
     def _restore_evaluation(self, iteration: int, state_dict: dict[str, torch.Tensor] | None) -> None:
         if state_dict is not None:
-            self._saver.best.hold(lambda: state_dict, iteration)
+            self._saver.best.restore(state_dict, iteration)
         elif warning := self._saver.best.not_evaluated(iteration, self._clock.now()):
             self._recorder.write(warning)
 

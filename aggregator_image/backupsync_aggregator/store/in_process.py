@@ -109,7 +109,8 @@ class InProcessStore(StoreBase):
         They are also kept as the weights of `iteration`, in case they turn out to be the best so far.
         """
         section = self.parameters.evaluation_section()
-        self._saver.best.hold(partial(named_tensors, self.parameters, section), iteration)
+        state_dict = partial(named_tensors, self.parameters, section)
+        self._saver.best.hold(state_dict, iteration, self.parameters.buffers.program_state())
         return section
 
     def repeat_evaluation(self, state_dict: Tensors) -> memoryview:

@@ -222,7 +222,8 @@ class ShardedStore(StoreBase):
         With `stopWhen` or `checkpoint.best`, the shards also keep these parameters until the result is known.
         """
         if self.spec.watched:
-            self._saver.best.hold(self.parameters.snapshot(averaged=True).state_dict, iteration)
+            state_dict = self.parameters.snapshot(averaged=True).state_dict
+            self._saver.best.hold(state_dict, iteration, self.parameters.buffers.program_state())
         return self.parameters.published()
 
     def repeat_evaluation(self, state_dict: Tensors) -> memoryview:

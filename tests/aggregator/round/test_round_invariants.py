@@ -37,6 +37,7 @@ class HostileWorld(RuleBasedStateMachine):
         ends=st.sampled_from([{"iterations": 12}, {"examples": 90}, {"epochs": 1}, {"iterations": 1000}]),
         batches=st.one_of(st.none(), st.integers(0, 40)),
         evaluates=st.integers(0, 2),
+        keeps_best=st.booleans(),
         origin=st.sampled_from([Origin(), Origin(iteration=3, examples=24, next_ticket=9, returned=(4, 7))]),
         everyone=st.booleans(),
         waits=st.booleans(),
@@ -52,6 +53,7 @@ class HostileWorld(RuleBasedStateMachine):
         ends,
         batches,
         evaluates,
+        keeps_best,
         origin,
         everyone,
         waits,
@@ -68,13 +70,15 @@ class HostileWorld(RuleBasedStateMachine):
         }
         if mode == "Async":
             aggregation["maxStaleness"] = 3
-        evaluation = {"everyIterations": evaluates, "deadlineSeconds": 15}
+        evaluation = {"everyIterations": evaluates, "deadlineSeconds": None if keeps_best else 15}
+        best = {"metric": "loss", "direction": "Minimize"} if keeps_best and evaluates else None
         self.job = Job(
             workers,
             backups,
             mode=mode,
             aggregation=aggregation,
             training={**ends, "evaluation": evaluation},
+            checkpoint={"best": best},
             origin=origin,
             dataset_length=(4 * batches - 1 if batches else None) if policy == "Redistribute" else UNSET,
             mobility=mobility,

@@ -33,14 +33,21 @@ class BestAtFour(Program):
         self.evaluated = []
         """The model that each evaluation of iteration 4 was given."""
 
+    def model(self, rank):
+        model = super().model(rank)
+        model.steps = 0
+        return model
+
     def loss(self, model, rank, step):
         if not self.trains:
             self.job.network.current.pause(lambda: self.trains)
+        model.steps += 1
         return super().loss(model, rank, step)
 
     def evaluate(self, model, iteration):
         if iteration == 4:
             self.evaluated.append({name: tensor.clone() for name, tensor in model.state_dict().items()})
+            assert model.steps == 4
             self.evaluator = self.job.network.current.name
             self.job.network.current.pause(lambda: not self.blocks)
         return abs(iteration - 4)
