@@ -77,7 +77,7 @@ def test_a_job_starts_from_the_checkpoint_of_either_kind(job, trained, source):
 
 
 WORDS = """
-import os, pathlib, torch
+import os, pathlib, time, torch
 from backupsync import Program
 
 
@@ -93,6 +93,7 @@ class Words(Program):
         return [index % 8 for index in range(512)]
 
     def loss(self, model, batch):
+        time.sleep(0.01)  # keeps the trace of an endless job short
         return torch.nn.functional.cross_entropy(model(batch), batch)
 """
 IN_ORDER = "0 1 2 3 4 5 6 7"
@@ -142,10 +143,10 @@ def test_a_table_in_another_order_is_refused_by_load_model_and_by_a_resume(job, 
 
 
 def test_a_new_worker_with_a_table_in_another_order_joins_only_once_that_is_undone(job):
-    write_words(job, IN_ORDER, 10**7, aggregation={"workers": 1, "backupWorkers": 1}).start()
+    write_words(
+        job, IN_ORDER, 10**7, aggregation={"workers": 2, "belowQuorum": {"policy": "Redistribute"}}
+    ).start()
     job.wait_for_iteration(1)
-    job.wait_until_accepted(1, 1)
-    job.wait_until_accepted(0, 1)
     (job.directory / "words.txt").write_text(IN_ORDER[::-1])
     job.kill(job.worker_pid(1))
     job.wait(lambda: job.status.refused_at is not None)
