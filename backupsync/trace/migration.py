@@ -13,6 +13,8 @@ FIRST_DATA_LOADING_WITH_TODAYS_EXAMPLES: Final = 2
 """Version 3 changed only the numbers of generators with their own seed, and orders that came from a clock."""
 _SAME_AUGMENTATION: Final[str] = "SameAugmentation"
 """The reason with which version 2 warned that several workers had a generator with the same seed."""
+_GRADIENTS_ROUNDED: Final[str] = "GradientsRounded"
+"""The reason with which earlier versions warned that they sent float64 gradients in a lower precision."""
 _FIRST_PROTOCOL_WITH_TODAYS_INT8: Final = 6
 
 
@@ -30,12 +32,15 @@ def changed_computation(header: Header, gradients: Iterable[Gradient], noted: It
         protocol < _FIRST_PROTOCOL_WITH_TODAYS_INT8 for protocol in protocols
     ):
         return "rounded Int8 gradients differently"
+    warned_of = {line.reason for line in noted if isinstance(line, Noticed)}
+    if _GRADIENTS_ROUNDED in warned_of:
+        return "sent the gradients of a float64 model as float32"
     version = header.versions.get(DATA_LOADING, "1")
     if version == str(DATA_LOADING_VERSION):
         return None
     if version != str(FIRST_DATA_LOADING_WITH_TODAYS_EXAMPLES):
         return "read some datasets, and rounded some updates, differently"
-    has_warned = any(isinstance(line, Noticed) and line.reason == _SAME_AUGMENTATION for line in noted)
+    has_warned = _SAME_AUGMENTATION in warned_of
     could_not_warn = len({gradient.rank for gradient in accepted}) == 1
     if has_warned or could_not_warn:
         return "drew other numbers from any generator that the program has seeded and keeps"

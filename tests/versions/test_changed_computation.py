@@ -121,3 +121,20 @@ def test_an_int8_trace_of_f588b6e8_replays_bit_for_bit(replay_of, capsys):
         pytest.skip("the trace was recorded with another torch or another kind of CPU")
     assert replay_of(INT8_JOB, trace) == 0
     assert "bit for bit" in capsys.readouterr().err
+
+
+@pytest.mark.integration
+def test_a_job_that_did_not_save_its_random_frozen_parameters_replays_bit_for_bit(job, replay_of, capsys):
+    sample = DATA / "local-frozen"
+    recorded = next(read_trace(sample / "trace.jsonl")).versions
+    if any(versions()[name] != recorded[name] for name in ("torch", "cpu_capability")):
+        pytest.skip("the trace was recorded with another torch or another kind of CPU")
+    shutil.copy(sample / "words.py", job.directory)
+    assert replay_of(sample / "job.yaml", sample / "trace.jsonl") == 0
+    assert "bit for bit" in capsys.readouterr().err
+
+
+def test_a_trace_that_warned_of_rounded_gradients_says_so():
+    header = next(read_trace(REDISTRIBUTED / "writes.jsonl"))
+    warning = Noticed(at=0, iteration=0, reason="GradientsRounded", fact="", remedy="")
+    assert "float64" in changed_computation(header, [], [warning])

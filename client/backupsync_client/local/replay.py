@@ -212,7 +212,10 @@ def _print_result(
     if replayed is None or ended is None or not status.trained:
         console.print(f"replay failed: {_failure_message(status, ended)}")
         return 1
-    if replayed.header.initial_digest != history.header.initial_digest:
+    # The initial digest also depends on which frozen parameters a version synchronizes.
+    recorded_digest = history.ended.parameter_digest if history.ended else None
+    ends_alike = recorded_digest is not None and recorded_digest == ended.parameter_digest
+    if replayed.header.initial_digest != history.header.initial_digest and not ends_alike:
         console.print("replay differs: the model's initial weights do not match those of the recorded run")
         return 1
     count = len(history.iterations)
