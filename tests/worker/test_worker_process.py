@@ -168,7 +168,7 @@ def test_a_program_that_raises_shows_its_whole_traceback(aggregator, spawn, prog
 
 
 def test_a_program_that_has_computed_a_gradient_is_not_called_broken(aggregator, spawn, program):
-    worker = spawn(program("self.calls = getattr(self, 'calls', 0) + 1", "if self.calls > 1: raise KeyError"))
+    worker = spawn(program("if __import__('backupsync').current_iteration().iteration: raise KeyError"))
     compute_one(aggregator)
     aggregator.receive(Ready)
     aggregator.parameters(1)
