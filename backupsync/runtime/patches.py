@@ -31,7 +31,8 @@ class Patch(Enum):
     KEPT_GENERATORS = "Random.seed Random.__reduce__"
     STREAM_SEEDS = "torch.manual_seed"
     STREAM_THREADS = "datasets.iterable_dataset.concurrent"
-    VALIDATION_LOADER = "register_module_forward_pre_hook"
+    VALIDATION_LOADER = """register_module_forward_pre_hook no_grad.__enter__ inference_mode.__enter__
+        set_grad_enabled.__enter__"""
     MISSING_JOIN = "autograd.backward register_optimizer_step_post_hook"
     MODEL_CHANGES = """register_module_parameter_registration_hook register_module_buffer_registration_hook
         register_module_module_registration_hook"""

@@ -311,6 +311,12 @@ def test_a_correct_script_is_not_refused(name, end):
     assert "WrongData" not in Job(end, workers=3, backups=1).run(CORRECT[name], steps=80)
 
 
+@pytest.fixture(autouse=True)
+def not_compiled(monkeypatch):
+    """An earlier test of this process may have compiled."""
+    monkeypatch.setattr(validation_loader, "has_compiled", lambda: False)
+
+
 @pytest.fixture
 def compiled(monkeypatch):
     monkeypatch.setattr(validation_loader, "has_compiled", lambda: True)
@@ -326,8 +332,11 @@ def test_a_compiled_script_that_validates_in_each_step_is_not_refused(name, end)
 @pytest.mark.usefixtures("compiled")
 @pytest.mark.parametrize(
     ("attached", "name", "reason"),
-    [(DATA, "shuffled", "WrongData"), (None, "shuffled", "SameMiniBatches"), (None, "seeded", "WrongData")],
-    ids=["attached", "not attached", "equal losses"],
+    [
+        pytest.param(DATA, "with a teacher", "WrongData", id="attached"),
+        pytest.param(None, "shuffled", "WrongData", id="gradients stay on"),
+        pytest.param(None, "with a teacher", "SameMiniBatches", id="gradients are turned off"),
+    ],
 )
 def test_a_compiled_script_fails_only_if_it_surely_trains_on_its_loader(attached, name, reason):
     found = Job("examples: 999", attached=attached).run(SHARING[name])

@@ -1,14 +1,18 @@
 """Notices DataLoaders that every step reads with gradients enabled, but that may only serve validation."""
 
+import sys
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
-from backupsync.runtime.patches import Patch
+from backupsync.runtime.patches import Function, Patch, around
 from backupsync_worker.runtime.compilation import has_compiled
+
+_DECORATORS: Final = "torch.utils._contextlib"
+"""The module that turns gradients off for a function with the decorator `@torch.no_grad()`."""
 
 
 class ValidationLoader:
@@ -16,7 +20,7 @@ class ValidationLoader:
 
     If that has no gradients, the script may train on other data. It may also label the mini-batch first, and
     then train on it, so the job can be sure of neither. The calls of a compiled model cannot be watched, so
-    then the job is sure only of a loader that reads the attached dataset.
+    then any use of `torch.no_grad()` in the step counts, unless the loader reads the attached dataset.
     """
 
     def __init__(self) -> None:
@@ -30,11 +34,24 @@ class ValidationLoader:
         if loader_ids == self._watched:
             return
         self._watched = loader_ids
-        if has_compiled():  # a hook would make torch compile again
-            self._may_validate = not reads_attached_dataset
-            return
         self._may_validate = False
+        if not has_compiled():  # a hook would make torch compile again
+            self._watch_model()
+        elif not reads_attached_dataset:
+            self._watch_grad_mode()
 
+    def _watch_grad_mode(self) -> None:
+        def enter(original: Function, mode: object) -> Any:
+            result = original(mode)
+            if not torch.compiler.is_compiling() and not torch.is_grad_enabled():
+                caller = sys._getframe(2).f_globals.get("__name__", "")
+                self._may_validate |= caller == _DECORATORS or not caller.startswith(("torch.", "backupsync"))
+            return result
+
+        for mode in (torch.no_grad, torch.inference_mode, torch.set_grad_enabled):
+            self._hook.enter_context(Patch.VALIDATION_LOADER.wrap(mode, "__enter__", around(enter)))
+
+    def _watch_model(self) -> None:
         def on_call(module: nn.Module, _: Any) -> None:
             if not torch.compiler.is_compiling() and module is self.model:
                 self._may_validate = not torch.is_grad_enabled()
