@@ -3,6 +3,7 @@
 import itertools
 import random
 from collections import deque
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,7 +14,7 @@ from torch.utils.data import IterableDataset
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
 from backupsync.wire.messages import StreamStart, StreamState
-from backupsync_worker.data import stream_start
+from backupsync_worker.data import clock_seeds, stream_start
 from backupsync_worker.data.fingerprints import fingerprint
 
 from .test_stream_states import LENGTH, Permuted, Rows, Worker
@@ -53,6 +54,12 @@ class SamplesByEntropy(Rows):
 class Sharded(Numbers):
     def shard(self, rank, total):
         return Numbers(self.numbers[rank::total])
+
+
+@pytest.fixture(autouse=True)
+def without_the_modules_of_other_tests(monkeypatch):
+    """Some of them reduce the clock, and would count as the program's."""
+    monkeypatch.setattr(clock_seeds, "sys", SimpleNamespace(modules={}))
 
 
 def start_of(worker: Worker) -> StreamStart:

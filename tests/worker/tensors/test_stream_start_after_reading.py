@@ -5,7 +5,6 @@ import gc
 import itertools
 import os
 import random
-import sys
 import threading
 import time
 from functools import partial
@@ -16,9 +15,10 @@ import pytest
 import torch
 from torch.utils.data import IterableDataset
 
+from backupsync_worker.data import clock_seeds
 from backupsync_worker.tensors import kept_generators
 
-from .test_stream_start import Numbers, start_of
+from .test_stream_start import Numbers, start_of, without_the_modules_of_other_tests  # noqa: F401
 from .test_stream_states import LENGTH, Rows, Worker
 
 
@@ -169,7 +169,7 @@ def add_module(monkeypatch, file, source):
     file.write_text(source)
     module = ModuleType(file.stem)
     module.__file__ = str(file)
-    monkeypatch.setitem(sys.modules, file.stem, module)
+    monkeypatch.setitem(clock_seeds.sys.modules, file.stem, module)
     return module
 
 
