@@ -316,13 +316,36 @@ def test_a_timer_does_not_change_the_digest_that_a_replay_compares():
     assert runs[0].job.state.digest() == runs[1].job.state.digest()
 
 
-def test_a_script_keeps_its_changes_between_steps():
-    run = Run(count)
+def script(change, setup=lambda program, model: None):
+    run = Run(change, setup)
     for worker in run.job.workers:
         worker.flat.state.keeps_changes = True
+    return run, [worker.flat.model for worker in run.job.workers]
+
+
+def test_a_freeze_between_the_steps_of_a_script_lasts_until_all_workers_have_it():
+    run, models = script(count)
     run.step(1, 2)
-    run.job.workers[0].flat.model[0].calls = 10
-    run.job.workers[1].flat.model[0].requires_grad_(False)
+    models[1][0].requires_grad_(False)
     run.step(1, 2)
-    assert run.worker(1)[1][0].calls == 11
-    assert not run.worker(1)[1][0].weight.requires_grad
+    assert [run.worker(index)[1][0].weight.requires_grad for index in range(2)] == [True, False]
+    models[0][0].requires_grad_(False)
+    run.step(1, 2)
+    assert not run.replace(1)[1][0].weight.requires_grad
+
+
+def test_what_a_script_restores_after_each_push_stays_restored():
+    def change(program, model, batch):
+        assert not model.is_noisy
+        assert all(parameter.requires_grad for parameter in model.parameters())
+        model.is_noisy = True
+        model[int(batch)].requires_grad_(False)
+
+    run, models = script(change, lambda _, model: setattr(model, "is_noisy", False))
+    for layer in (0, 1, 0):
+        run.step(layer, layer)
+        for model in models:
+            model.is_noisy = False
+            model[layer].requires_grad_(True)
+    run.resume()
+    run.step(1, 1)

@@ -18,7 +18,7 @@ class Mark(IntEnum):
     UNCHANGED = 0
     """No accepted gradient has changed the number, so it has the value that the program gave it."""
     LOCAL = -1
-    """The number's owner keeps a cache, so each worker has its own value."""
+    """Each worker has its own value, as when the number's owner keeps a cache."""
 
 
 def is_number(value: Any) -> bool:

@@ -34,20 +34,22 @@ class _Number:
     initial: Any
     """The value before the first change."""
     seen: Any
-    """The value as it was last loaded or sent. A script's change since then is kept for its next step."""
+    """The value as it was last loaded or sent."""
+    is_local: bool = False
 
     def write(self, copy: Tensor) -> None:
         self.seen = self.owner.attributes.get(self.name, MISSING)
-        if self.owner.is_local:
+        if self.is_local or self.owner.is_local:
             copy.numpy()[:] = Mark.LOCAL
         else:
             copy.numpy()[:] = encode(self.seen) if is_number(self.seen) else Mark.UNCHANGED
 
     def read(self, copy: Tensor | None, *, keeps_changes: bool) -> None:
         code = [Mark.UNCHANGED] if copy is None else copy.tolist()
-        self.owner.is_local |= code[0] == Mark.LOCAL
-        is_changed = self.owner.attributes.get(self.name, MISSING) is not self.seen
-        if not (self.owner.is_local or (keeps_changes and is_changed)):
+        # If a script sets it between steps, its value at `push` may not be the one that lasts.
+        is_set_by_script = keeps_changes and self.owner.attributes.get(self.name, MISSING) is not self.seen
+        self.is_local |= is_set_by_script or code[0] == Mark.LOCAL
+        if not (self.is_local or self.owner.is_local):
             self.seen = self.initial if code[0] == Mark.UNCHANGED else decode(code)
             self.owner.set(self.name, self.seen)
 
@@ -113,18 +115,29 @@ class _Freezes:
     def write(self, copy: Tensor) -> None:
         codes = copy.numpy()
         for position, parameter in self.trainable():
+            self._note_change(position, parameter)
             codes[position] = Mark.LOCAL if self.is_local else not parameter.requires_grad
 
     def read(self, copy: Tensor | None, *, keeps_changes: bool) -> None:
         codes = [Mark.UNCHANGED] * len(self.places) if copy is None else copy.tolist()
         self.is_local |= Mark.LOCAL in codes
+        if keeps_changes:
+            for position, parameter in self.trainable():
+                # A script that unfreezes between steps may do so after each `push`, as for a GAN.
+                self.is_local |= parameter.requires_grad and not self.seen.get(position, True)
+                self._note_change(position, parameter)
+        else:
+            self.own.clear()
         for position, parameter in () if self.is_local else self.trainable():
-            if keeps_changes and parameter.requires_grad != self.seen.get(position, True):
-                self.own[position] = parameter.requires_grad
             wanted = not codes[position]
             if self.own.get(position) == wanted:
                 del self.own[position]
             parameter.requires_grad = self.own.get(position, wanted)
+            self.seen[position] = parameter.requires_grad
+
+    def _note_change(self, position: int, parameter: Tensor) -> None:
+        if parameter.requires_grad != self.seen.get(position, True):
+            self.own[position] = parameter.requires_grad
             self.seen[position] = parameter.requires_grad
 
 
@@ -138,7 +151,7 @@ class ProgramState:
     def __init__(self, model: nn.Module, places: Mapping[str, TensorRef], program: Any) -> None:
         """`places` are the tensors in the model's `state_dict()`, and `program` is None for a script."""
         self.keeps_changes = False
-        """Whether changes between mini-batches are kept at the next load, as a script's are."""
+        """Whether a load keeps what was changed between mini-batches, as it does for a script."""
         synchronized = {(id(module), name) for place in places.values() for module, name in place.owners}
         self._owners = {owner.path: owner for owner in find_owners(model, program, synchronized)}
         self._watched: list[Owner] | None = None
