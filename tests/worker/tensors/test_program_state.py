@@ -270,6 +270,51 @@ def test_each_worker_fills_a_lazy_cache_once(fill, is_late):
     run.step(1, 2)
 
 
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        lambda model: model[0].weight.register_hook(lambda gradient: gradient / 2),
+        lambda model: model[1].register_forward_hook(lambda *_: None),
+        lambda model: model[1].eval(),
+    ],
+    ids=["gradient hook", "forward hook", "mode"],
+)
+def test_each_worker_makes_a_setup_behind_a_flag_once(set_up):
+    def change(program, model, batch):
+        program.steps += 1
+        if not getattr(program, "is_set_up", False):
+            set_up(model)
+            program.is_set_up = True
+
+    run = Run(change)
+    run.job.workers[0].abandon(torch.ones(1))
+    assert run.worker(0)[0].is_set_up
+    run.step(1, 2)
+    assert run.shared == ["#number:program.steps"]
+
+
+@pytest.mark.parametrize(
+    ("fill", "shared"),
+    [
+        pytest.param(lambda program: program.cache.update(table=torch.ones(2)), [], id="dictionary"),
+        pytest.param(lambda program: program.tensor.fill_(1), [], id="tensor"),
+        pytest.param(lambda program: program.cache.update(loss=0.5), ["#number:program.steps"], id="log"),
+    ],
+)
+def test_a_length_stays_with_a_cache_that_is_filled_in_place(fill, shared):
+    def setup(program, model):
+        program.cache = {}
+        program.tensor = torch.zeros(2)
+
+    def change(program, model, batch):
+        fill(program)
+        program.steps = 2
+
+    run = Run(change, setup)
+    run.step(1, 2)
+    assert run.shared == shared
+
+
 def test_a_flag_for_an_initialization_of_the_model_is_shared():
     def change(program, model, batch):
         if not getattr(model, "is_initialized", False):

@@ -2,7 +2,7 @@
 
 import logging
 from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from operator import is_
 from typing import Any, Final
 
@@ -25,8 +25,13 @@ class Owner:
     the cached length does in a rotary embedding. Another worker has no such cache, and must not get them.
     """
 
-    def __init__(self, path: str, value: Any, synchronized: Collection[tuple[int, str]]) -> None:
-        """`synchronized` has the `id` of the module and the name of each tensor in the job's model."""
+    def __init__(
+        self, path: str, value: Any, modules: Iterable[nn.Module], synchronized: Collection[tuple[int, str]]
+    ) -> None:
+        """`modules` are those within the owner.
+
+        `synchronized` has the `id` of the module and the name of each tensor in the job's model.
+        """
         self.path = path
         self.attributes = attributes_of(value)
         self.is_local = False
@@ -36,9 +41,10 @@ class Owner:
         self._synchronized = synchronized
         self._before: dict[str, Any] = {}
         self._members: dict[str, Any] = {}
-        self._fill_levels: dict[str, int] = {}
-        self._lazy_flags: set[str] = set()
-        self._changed_flags: set[str] = set()
+        self._modules = list(modules)
+        self._first_contents: dict[str, object] = {}
+        self._first_setup: list[int] = []
+        self._is_shared: dict[str, bool] = {}
 
     def buffers(self) -> dict[str, Any]:
         """Return the module's own buffers; a program has none."""
@@ -50,9 +56,10 @@ class Owner:
         return (self._id, name) in self._synchronized
 
     def record_start(self) -> None:
-        """Record the owner's buffers, submodules and containers before the first mini-batch."""
+        """Record the owner's members and their setup before the first mini-batch."""
         self._members = self._current_members()
-        self._fill_levels = self._current_fill_levels()
+        self._first_contents = self._contents()
+        self._first_setup = self._setup()
 
     def record(self) -> None:
         """Record the attributes before a mini-batch."""
@@ -85,7 +92,7 @@ class Owner:
             self.check_members(replaced, numbers)
         if self.is_local:
             return {}
-        return {name: old for name, old in numbers.items() if not self._is_lazy_flag(name)}
+        return {name: old for name, old in numbers.items() if self._may_share(name)}
 
     def check_members(self, replaced: Collection[str] = (), numbers: Collection[str] = ()) -> None:
         """Become local if a buffer or submodule was replaced, or if any attributes were `replaced`.
@@ -122,26 +129,53 @@ class Owner:
         is_shared = self.is_synchronized(name) and isinstance(old, Tensor) and isinstance(new, Tensor)
         return old is not new and not (is_shared and old.shape == new.shape)  # type: ignore[union-attr]
 
-    def _is_lazy_flag(self, name: str) -> bool:
-        """Whether a flag seems to say that this worker has filled a container or a tensor in place."""
-        if type(self.attributes.get(name)) is bool and name not in self._changed_flags:
-            self._changed_flags.add(name)
-            if self._current_fill_levels() != self._fill_levels:
-                self._lazy_flags.add(name)
-        return name in self._lazy_flags
+    def _may_share(self, name: str) -> bool:
+        """Whether a number describes nothing that only this worker has. Its first change decides.
+
+        A length may describe a tensor that was filled in place, and a flag a setup such as a hook.
+        """
+        if name not in self._is_shared:
+            is_flag = type(self.attributes.get(name)) is bool
+            is_set_up = is_flag and self._setup() != self._first_setup
+            self._is_shared[name] = not is_set_up and self._contents() == self._first_contents
+            if not self._is_shared[name]:
+                _log.warning(
+                    "%s.%s may describe a cache or a setup of this worker, so each worker keeps its own, "
+                    "which no checkpoint saves; to share it, keep it on another module",
+                    self.path,
+                    name,
+                )
+        return self._is_shared[name]
 
     def _current_members(self) -> dict[str, Any]:
         return {**self.buffers(), **self.attributes.get("_modules", {})}
 
-    def _current_fill_levels(self) -> dict[str, int]:
-        """Return the length of each container that is not empty, and the version of each plain tensor."""
-        levels = {}
+    def _contents(self) -> dict[str, object]:
+        """Return the version of each plain tensor, and the ids of the tensors in each dictionary."""
+        contents: dict[str, object] = {}
         for name, value in self.attributes.items():
-            if isinstance(value, dict | list | set | deque) and value:
-                levels[name] = len(value)
-            elif isinstance(value, Tensor) and not value.is_inference():
-                levels[name] = value._version
-        return levels
+            if isinstance(value, Tensor) and not value.is_inference():
+                contents[name] = value._version
+            elif isinstance(value, dict) and name not in ("_parameters", "_buffers"):
+                tensors = [id(item) for item in value.values() if _has_tensor(item)]
+                contents |= {name: tensors} if tensors else {}
+        return contents
+
+    def _setup(self) -> list[int]:
+        """Return the modes, and the sizes of all containers and tables of hooks, within the owner."""
+        setup = _container_sizes(self.attributes)
+        for module in self._modules:
+            setup += [module.training, *_container_sizes(vars(module))]
+            setup += [len(parameter._backward_hooks or ()) for parameter in module.parameters(recurse=False)]
+        return setup
+
+
+def _container_sizes(attributes: dict[str, Any]) -> list[int]:
+    return [len(value) for value in attributes.values() if isinstance(value, dict | list | set | deque)]
+
+
+def _has_tensor(value: Any) -> bool:
+    return any(isinstance(item, Tensor) for item in (value if isinstance(value, tuple) else (value,)))
 
 
 def _is_names(value: Any) -> bool:
@@ -153,11 +187,15 @@ def find_owners(model: nn.Module, program: Any, synchronized: Collection[tuple[i
 
     A scripted module is left out, because its attributes live in C++.
     """
-    owners: dict[int, Owner] = {}
+    found: dict[int, tuple[str, Any]] = {}
     for path, value in _objects(model, program):
-        if id(value) not in owners and not isinstance(value, torch.jit.ScriptModule):
-            owners[id(value)] = Owner(path, value, synchronized)
-    return list(owners.values())
+        if not isinstance(value, torch.jit.ScriptModule):
+            found.setdefault(id(value), (path, value))
+    all_modules = [value for _, value in found.values() if isinstance(value, nn.Module)]
+    return [
+        Owner(path, value, all_modules if value is program else value.modules(), synchronized)
+        for path, value in found.values()
+    ]
 
 
 def _objects(model: nn.Module, program: Any) -> Iterator[tuple[str, Any]]:
