@@ -97,7 +97,7 @@ class Rows(backupsync.Program):
 
     def model(self):
         model = nn.Linear(8, 1)
-        model.register_buffer("bank", torch.zeros(32, dtype=torch.bfloat16))
+        model.register_buffer("bank", torch.full((32,), torch.nan, dtype=torch.bfloat16))
         model.register_buffer("counts", torch.zeros(32, dtype=torch.long))
         model.register_buffer("marks", torch.full((4,), 7.0), persistent=False)
         return model

@@ -279,7 +279,7 @@ class GradientCombiner:
         before = self._flat.clean[name].to(tensor.device)
         if before.shape != tensor.shape:
             return torch.ones_like(tensor, dtype=torch.bool)
-        return tensor != before
+        return (tensor != before) & ~(tensor.isnan() & before.isnan())
 
     def _first_changes(self, buffers: dict[str, Tensor]) -> list[Tensor]:
         """Return the `buffers` on the CPU, with each element from the first process that has changed it."""
