@@ -33,9 +33,9 @@ class KeyTranslator:
 
     def __init__(self, model_keys: Iterable[str]) -> None:
         self._keys = dict.fromkeys(model_keys)
-        counts = Counter(_unwrapped_key(key) for key in self._keys)
+        counts = Counter(unwrapped_key(key) for key in self._keys)
         self._by_unwrapped = {
-            _unwrapped_key(key): key for key in self._keys if counts[_unwrapped_key(key)] == 1
+            unwrapped_key(key): key for key in self._keys if counts[unwrapped_key(key)] == 1
         }
         self._modules: dict[tuple[str, ...], list[str]] = {}
         for key in self._keys:
@@ -53,7 +53,7 @@ class KeyTranslator:
         if saved in self._keys:
             return saved
         module, _, name = saved.rpartition(".")
-        return self._by_unwrapped.get(_unwrapped_key(saved)) or f"{self.module(module)}.{name}".lstrip(".")
+        return self._by_unwrapped.get(unwrapped_key(saved)) or f"{self.module(module)}.{name}".lstrip(".")
 
     def module(self, saved: str) -> str:
         """Translate a module's dotted path in a saved `state_dict` into its path in the model.
@@ -91,6 +91,7 @@ def _unwrapped(path: Iterable[str]) -> tuple[str, ...]:
     return tuple(part for part in path if part not in _WRAPPERS)
 
 
-def _unwrapped_key(key: str) -> tuple[str, ...]:
+def unwrapped_key(key: str) -> tuple[str, ...]:
+    """Return the parts of a `state_dict` key, without those that wrappers have added."""
     *path, name = key.split(".")
     return (*_unwrapped(path), name)

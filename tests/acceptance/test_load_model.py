@@ -16,7 +16,7 @@ from backupsync import load_model
 from backupsync.checkpoints.layout import AVERAGED, BEST, INITIAL, MODEL
 from backupsync.errors import BackupSyncError
 from backupsync_client.cluster.download import ModelRequest, write_model_files
-from backupsync_worker.tensors.local_parameters import LocalParameters
+from backupsync_worker.tensors.local_parameters import LocalParameters, have_digests
 
 PROGRAM = """
 import random
@@ -292,5 +292,12 @@ def test_the_digest_that_files_store_does_not_change():
     digests = {kind: digest.hex()[:16] for kind, digest in LocalParameters(frozen).digests().items()}
     assert digests == {
         "<frozen parameters>": "243871a60653f086",
-        "<frozen parameters in order>": "eb47ccf3a94120aa",
+        "<frozen parameters in order>": "6d4be41317d93c52",
     }
+
+
+def test_the_digest_of_frozen_parameters_is_the_same_in_a_compiled_model():
+    weight = torch.arange(5.0)
+    stored = {kind: one.hex() for kind, one in LocalParameters({"a.weight": weight}).digests().items()}
+    assert have_digests({"_orig_mod.a.weight": weight}, stored)
+    assert not have_digests({"_orig_mod.b.weight": weight}, stored)

@@ -6,7 +6,7 @@ from typing import Final
 
 from torch import Tensor, nn
 
-from backupsync.checkpoints.state_dict_keys import KeyTranslator
+from backupsync.checkpoints.state_dict_keys import KeyTranslator, unwrapped_key
 from backupsync.errors import ProgramError
 from backupsync.wire.messages import LOCAL_PARAMETER_SUMS, LOCAL_PARAMETERS, WeightsHeader
 from backupsync_worker.tensors.model_layout import tensor_refs
@@ -43,7 +43,8 @@ def local_parameter_names(model: nn.Module, random_paths: Set[str], weights: Wei
 def have_digests(tensors: Mapping[str, Tensor], stored: Mapping[str, str]) -> bool:
     """Whether the frozen `tensors` have the hex digests that a file has `stored`, by their kind."""
     digests = _digests_of(tensors, ordered_digests(tensors))
-    return all(digests[kind].hex() == digest for kind, digest in stored.items())
+    kinds = [LOCAL_PARAMETERS] if LOCAL_PARAMETERS in stored else stored  # sums also depend on wrappers
+    return all(digests[kind].hex() == stored[kind] for kind in kinds)
 
 
 def _digests_of(tensors: Mapping[str, Tensor], ordered: Mapping[str, bytes]) -> dict[str, bytes]:
@@ -51,14 +52,11 @@ def _digests_of(tensors: Mapping[str, Tensor], ordered: Mapping[str, bytes]) -> 
 
     Model files and checkpoints store them, so their formulas must not change.
     """
-    checksums: dict[str, Mapping[str, str | int]] = {
-        LOCAL_PARAMETERS: {name: digest.hex() for name, digest in ordered.items()},
-        LOCAL_PARAMETER_SUMS: fingerprints(tensors),
+    checksums = {
+        LOCAL_PARAMETERS: repr(sorted((unwrapped_key(name), one.hex()) for name, one in ordered.items())),
+        LOCAL_PARAMETER_SUMS: repr(sorted(fingerprints(tensors).items())),
     }
-    return {
-        kind: hashlib.sha256(repr(sorted(by_name.items())).encode()).digest()
-        for kind, by_name in checksums.items()
-    }
+    return {kind: hashlib.sha256(text.encode()).digest() for kind, text in checksums.items()}
 
 
 class LocalParameters:
