@@ -68,6 +68,23 @@ def test_all_chunks_make_a_complete_gradient_with_the_sent_values():
     torch.testing.assert_close(held(inbound), values)
 
 
+def test_a_stale_gradient_does_not_undo_what_updates_have_written_to_a_bank_meanwhile():
+    bank = wire.TensorEntry("bank", "float32", (16,), "buffer")
+    schema = Schema((wire.TensorEntry("w", "float32", (3000,), "trainable"), bank))
+    state = ModelState.initial(schema, SPEC, bytes(schema.section_bytes(schema.moving)), b"")
+    (rows,) = state.buffers.tensors()
+    rows.fill_(torch.nan)
+    inbound = IncomingGradients(schema, WireSpec(chunk_bytes=CHUNK), state.buffers.are_valid)
+    inbound.buffers_of_stale = lambda: state.buffers
+    inbound.expect(MEMBER, 3, 7)
+    sent = rows.clone()
+    sent[0] = 1
+    rows[1] = 2
+    send(inbound, bytes(12000))
+    assert inbound.commit(MEMBER, commit(), sent.numpy().tobytes()) == (True, True)
+    assert memoryview(inbound.held(MEMBER, 7).buffers).cast("f")[:2].tolist() == [1, 2]
+
+
 def test_a_missing_chunk_makes_it_incomplete():
     inbound = gradients()
     inbound.expect(MEMBER, 3, 7)

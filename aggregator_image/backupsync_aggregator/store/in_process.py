@@ -52,6 +52,8 @@ class InProcessStore(StoreBase):
         self.rate = model.rate
         wire = model.spec.aggregation.wire
         self.gradients = IncomingGradients(model.schema, wire, model.buffers.are_valid, self._threads)
+        if model.spec.aggregation.mode == "Async":
+            self.gradients.buffers_of_stale = lambda: self.parameters.buffers
 
     @classmethod
     def from_worker(cls, state: InitialState, spec: JobSpec, saver: Saver, threads: int) -> Self:

@@ -16,12 +16,13 @@ import torch
 from backupsync.spec import WireSpec
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.frames import Buffer, Rejected, largest_message
-from backupsync.wire.messages import Buffers, Chunk, Commit, RefusalCode
+from backupsync.wire.messages import Buffers, Chunk, Commit, RefusalCode, TensorEntry
 from backupsync.wire.quantization import decode_gradient
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.reassembly import Assembly, GradientLayout
 from backupsync_aggregator.round.events import GradientResent, MemberId
+from backupsync_aggregator.tensors.buffer_mean import BufferState
 from backupsync_aggregator.tensors.gradient_mean import LayoutConverter
 
 _THREADED_CHECK_BYTES: Final = 1 << 20
@@ -54,6 +55,8 @@ class IncomingGradient:
     ends its gradient."""
     buffers: Buffer | None = None
     """The model's buffers that came with the gradient; None if they are unchanged."""
+    first_buffers: dict[TensorEntry, bytes] = field(default_factory=dict)
+    """In mode Async, the buffers with which the worker began, which updates may have changed since."""
     flat: ChunkedArray[torch.Tensor] = field(default_factory=lambda: ChunkedArray([]))
     """The flattened gradient, in the dtype in which it was sent. It is empty until the worker has finished
     sending it."""
@@ -83,6 +86,8 @@ class IncomingGradients:
         self._wire = schema.wire_for(wire)
         self._buffers_are_valid = buffers_are_valid
         self._own_buffers: Callable[[], torch.Tensor] | None = None
+        self.buffers_of_stale: Callable[[], BufferState] | None = None
+        """In mode Async, returns the job's buffers, with which those of a stale gradient are updated."""
         self._dtype: torch.dtype = getattr(torch, self._wire.gradient_dtype)
         self._chunk_bytes = wire.chunk_bytes
         self._layout = GradientLayout(schema, wire)
@@ -109,6 +114,8 @@ class IncomingGradients:
         self._receiving[member] = IncomingGradient(
             iteration, ticket, self._layout, self._layout.gradient(), memory
         )
+        if self.buffers_of_stale is not None:
+            self._receiving[member].first_buffers = self.buffers_of_stale().copy()
         return None
 
     def change_schema(
@@ -205,6 +212,8 @@ class IncomingGradients:
         if not gradient.complete:
             return False, gradient.finite
         self._convert_layout(gradient)
+        if self.buffers_of_stale is not None and gradient.buffers is not None:
+            gradient.buffers = self.buffers_of_stale().catch_up(gradient.buffers, gradient.first_buffers)
         valid = gradient.buffers is None or self._buffers_are_valid(gradient.buffers)
         return True, gradient.finite and valid
 

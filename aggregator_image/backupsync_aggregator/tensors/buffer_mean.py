@@ -4,7 +4,7 @@ Those are recognized by value, so a hand-written spectral norm or a table of nor
 vectors of torch's `spectral_norm` are also fitted to the updated weight, which no worker has seen.
 """
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -62,6 +62,26 @@ class BufferState:
         """Return the buffers that no model file has, by name."""
         buffers = zip(self._schema.buffers, self.tensors(), strict=True)
         return {entry.name: tensor for entry, tensor in buffers if is_program_state(entry.name)}
+
+    def copy(self) -> dict[TensorEntry, bytes]:
+        """Return the bytes of each buffer, for `catch_up`."""
+        current = self.section.numpy().data
+        slots = (slot for slot in self._schema.buffer_slots if slot.entry.role == "buffer")
+        return {slot.entry: _slot_bits(current, slot).tobytes() for slot in slots}
+
+    def catch_up(self, sent: Buffer, first: Mapping[TensorEntry, bytes]) -> Buffer:
+        """Return a stale gradient's buffers, with the current value of each element that it has not changed.
+
+        `first` is the `copy` from the time of its assignment.
+        """
+        data = bytearray(sent)
+        current = self.section.numpy().data
+        for slot in self._schema.buffer_slots:
+            if slot.entry in first:
+                bits = _slot_bits(data, slot)
+                is_unchanged = bits == _bits(first[slot.entry], 0, slot.size, slot.entry.dtype)
+                np.copyto(bits, _slot_bits(current, slot), where=is_unchanged)
+        return data
 
     def average(self, gradients: Sequence[WeightedGradient]) -> tuple[dict[int, Tensor], set[str]]:
         """Merge the buffers that workers sent with `gradients` into the model's.
