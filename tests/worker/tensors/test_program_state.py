@@ -298,12 +298,17 @@ def test_each_worker_makes_a_setup_behind_a_flag_once(set_up):
     [
         pytest.param(lambda program: program.cache.update(table=torch.ones(2)), [], id="dictionary"),
         pytest.param(lambda program: program.tensor.fill_(1), [], id="tensor"),
+        pytest.param(lambda program: program.pool.append((torch.ones(2), 1)), [], id="pool"),
         pytest.param(lambda program: program.cache.update(loss=0.5), ["#number:program.steps"], id="log"),
+        pytest.param(
+            lambda program: program.pool.append(torch.ones(())), ["#number:program.steps"], id="losses"
+        ),
     ],
 )
 def test_a_length_stays_with_a_cache_that_is_filled_in_place(fill, shared):
     def setup(program, model):
         program.cache = {}
+        program.pool = []
         program.tensor = torch.zeros(2)
 
     def change(program, model, batch):

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from operator import is_
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -151,14 +152,21 @@ class Owner:
         return {**self.buffers(), **self.attributes.get("_modules", {})}
 
     def _contents(self) -> dict[str, object]:
-        """Return the version of each plain tensor, and the ids of the tensors in each dictionary."""
+        """Return the version of each plain tensor, and the ids of the arrays in each container.
+
+        Of a list, which may be a whole dataset, only the last item is looked at.
+        """
         contents: dict[str, object] = {}
         for name, value in self.attributes.items():
+            items: Iterable[Any] = ()
             if isinstance(value, Tensor) and not value.is_inference():
                 contents[name] = value._version
             elif isinstance(value, dict) and name not in ("_parameters", "_buffers"):
-                tensors = [id(item) for item in value.values() if _has_tensor(item)]
-                contents |= {name: tensors} if tensors else {}
+                items = value.values()
+            elif isinstance(value, list | deque) and value:
+                items = [value[-1]]
+            if arrays := [id(item) for item in items if _has_array(item)]:
+                contents[name] = arrays
         return contents
 
     def _setup(self) -> list[int]:
@@ -174,8 +182,10 @@ def _container_sizes(attributes: dict[str, Any]) -> list[int]:
     return [len(value) for value in attributes.values() if isinstance(value, dict | list | set | deque)]
 
 
-def _has_tensor(value: Any) -> bool:
-    return any(isinstance(item, Tensor) for item in (value if isinstance(value, tuple) else (value,)))
+def _has_array(value: Any) -> bool:
+    """Whether an item is data, as opposed to a logged value such as a loss."""
+    parts = value if isinstance(value, tuple) else (value,)
+    return any(isinstance(part, Tensor | np.ndarray) and part.ndim > 0 for part in parts)
 
 
 def _is_names(value: Any) -> bool:
