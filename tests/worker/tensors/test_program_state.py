@@ -320,6 +320,19 @@ def test_a_length_stays_with_a_cache_that_is_filled_in_place(fill, shared):
     assert run.shared == shared
 
 
+def test_a_later_flag_is_shared_beside_a_log():
+    def change(program, model, batch):
+        program.losses.append(0.5)
+        program.steps += 1
+        if program.steps == 3:
+            program.is_warm = True
+
+    run = Run(change, lambda program, _: setattr(program, "losses", []))
+    for _ in range(3):
+        run.step(1, 2)
+    assert run.replace(1)[0].is_warm
+
+
 def test_a_flag_for_an_initialization_of_the_model_is_shared():
     def change(program, model, batch):
         if not getattr(model, "is_initialized", False):

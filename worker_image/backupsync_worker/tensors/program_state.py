@@ -157,6 +157,7 @@ class ProgramState:
         self._watched: list[Owner] | None = None
         """The owners that are not local; None before the first mini-batch."""
         self._freezes = _Freezes([place for place in places.values() if place.role != "buffer"])
+        self._batches = 0
         self._was_trainable: list[nn.Parameter] = []
         self._buffers = {buffer.entry.name: buffer for buffer in self._find_buffers(places)}
         self._pieces: dict[str, _Number | _Buffer | _Freezes] = {_FREEZES: self._freezes, **self._buffers}
@@ -178,8 +179,11 @@ class ProgramState:
     def record(self, trainable: list[nn.Parameter]) -> None:
         """Begin a mini-batch of a model with these `trainable` parameters."""
         self._watched = [owner for owner in self._start() if not owner.is_local]
+        self._batches += 1
         for owner in self._watched:
             owner.record()
+            if self._batches == 2:
+                owner.record_setup()
         self._was_trainable = list(filter(_NEEDS_GRADIENT, trainable))
 
     def find_changes(self, trainable: list[nn.Parameter], *, thorough: bool) -> list[TensorEntry]:

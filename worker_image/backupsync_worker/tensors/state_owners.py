@@ -62,6 +62,10 @@ class Owner:
         self._first_contents = self._contents()
         self._first_setup = self._setup()
 
+    def record_setup(self) -> None:
+        """Record the setup again after the first mini-batch, which a later flag does not describe."""
+        self._first_setup = self._setup()
+
     def record(self) -> None:
         """Record the attributes before a mini-batch."""
         self._before = self.attributes.copy()
@@ -179,7 +183,9 @@ class Owner:
 
 
 def _container_sizes(attributes: dict[str, Any]) -> list[int]:
-    return [len(value) for value in attributes.values() if isinstance(value, dict | list | set | deque)]
+    """Return the size of each dictionary and set. Of a list, which may be a log, only emptiness counts."""
+    containers = (value for value in attributes.values() if isinstance(value, dict | list | set | deque))
+    return [len(value) if isinstance(value, dict | set) else bool(value) for value in containers]
 
 
 def _has_array(value: Any) -> bool:
