@@ -194,7 +194,7 @@ def test_a_lasting_freeze_reaches_a_new_worker_and_a_checkpoint():
     def change(program, model, batch):
         program.steps += 1
         if program.steps == 2:
-            model[0].requires_grad_(False)
+            model[0].requires_grad_(False).eval()
 
     run = Run(change)
     run.step(1, 2)
@@ -206,6 +206,7 @@ def test_a_lasting_freeze_reaches_a_new_worker_and_a_checkpoint():
     run.step(1, 2)
     assert torch.equal(run.job.model["0.weight"], before["0.weight"])
     assert not torch.equal(run.job.model["1.weight"], before["1.weight"])
+    assert [layer.training for layer in run.worker(1)[1]] == [False, True]
 
 
 def test_adapters_that_a_program_selects_by_name_take_turns_in_each_worker():

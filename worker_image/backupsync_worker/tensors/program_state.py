@@ -232,7 +232,9 @@ class ProgramState:
         for owner in self._watched or ():
             if not owner.is_local and not owner.is_as_recorded():
                 for name, old in sorted(owner.changed_numbers().items()):
-                    yield owner, name, old
+                    # Every worker sets a mode of its first mini-batch itself, and a script sets all modes.
+                    if name != "training" or (self._batches > 1 and not self.keeps_changes):
+                        yield owner, name, old
                 # Such a name says which adapter is not frozen, and stays local, so the freezes must too.
                 self._freezes.is_local |= owner.selects_by_name
 

@@ -83,7 +83,7 @@ class Owner:
         now = self.attributes
         numbers = {}
         replaced = []
-        for name in (self._before | now).keys() - {"training"}:
+        for name in self._before | now:
             old = self._before.get(name, MISSING)
             new = now.get(name, MISSING)
             if old is new or (type(old) is type(new) is str and old == new):
@@ -110,7 +110,7 @@ class Owner:
         self.is_local = True
         self._before = {}
         self._members = {}
-        unshared = {*numbers, *(name for name in members if not self.is_synchronized(name))}
+        unshared = {*numbers, *(name for name in members if not self.is_synchronized(name))} - {"training"}
         if unshared:
             _log.warning(
                 "%s.%s was replaced during training, so it is taken for a cache, and each worker keeps its "
@@ -139,7 +139,7 @@ class Owner:
 
         A length may describe a tensor that was filled in place, and a flag a setup such as a hook.
         """
-        if name not in self._is_shared:
+        if name not in self._is_shared and name != "training":
             is_flag = type(self.attributes.get(name)) is bool
             is_set_up = is_flag and self._setup() != self._first_setup
             self._is_shared[name] = not is_set_up and self._contents() == self._first_contents
@@ -150,7 +150,7 @@ class Owner:
                     self.path,
                     name,
                 )
-        return self._is_shared[name]
+        return self._is_shared.get(name, True)
 
     def _current_members(self) -> dict[str, Any]:
         return {**self.buffers(), **self.attributes.get("_modules", {})}
