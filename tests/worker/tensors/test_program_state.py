@@ -193,6 +193,7 @@ def test_a_non_persistent_view_of_a_parameter_does_not_undo_its_update():
 def test_a_lasting_freeze_reaches_a_new_worker_and_a_checkpoint():
     def change(program, model, batch):
         program.steps += 1
+        model.phase = "main"
         if program.steps == 2:
             model[0].requires_grad_(False).eval()
 

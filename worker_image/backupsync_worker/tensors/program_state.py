@@ -235,8 +235,9 @@ class ProgramState:
                     # Every worker sets a mode of its first mini-batch itself, and a script sets all modes.
                     if name != "training" or (self._batches > 1 and not self.keeps_changes):
                         yield owner, name, old
-                # Such a name says which adapter is not frozen, and stays local, so the freezes must too.
-                self._freezes.is_local |= owner.selects_by_name
+                # Such a name may say which adapter is not frozen, and stays local, so the freezes must too.
+                if owner.selects_by_name and not all(map(_NEEDS_GRADIENT, self._was_trainable)):
+                    self._freezes.is_local = True
 
     def _changed_buffers(self, *, thorough: bool) -> list[_Buffer]:
         unshared = (buffer for name, buffer in self._buffers.items() if name not in self._copies)
