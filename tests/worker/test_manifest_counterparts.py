@@ -351,3 +351,10 @@ def test_synchronized_batch_normalization_is_refused_only_if_it_would_span_worke
     assert mentions(Script(model=model()).refusal(), "'1'", "SyncBatchNorm", "use BatchNorm", "DDP mode")
     assert Script(model=model(), workers=1).run() == []
     assert Script(model=model()).run("model[1].eval()") == []
+
+
+def test_groups_that_differ_get_the_advice_to_declare_them_which_then_works():
+    groups = "[{'params': model[0].parameters(), 'weight_decay': 0.1}, {'params': model[1].parameters()}]"
+    before = f"optimizer = SGD({groups}, lr=0.1)"
+    assert mentions(Script().refusal(before), "'0.weight'", "weight_decay: 0.1", "optimizer.groups")
+    Script("optimizer: {lr: 0.1, groups: [{match: ['0.*'], weight_decay: 0.1}]}").run(before)

@@ -326,7 +326,9 @@ class IgnoredCodeCheck:
                 "the program's GradScaler has no effect, so small float16 gradients would become zero, as "
                 f"spec.training.autocast is {autocast}"
             )
-            remedy = "set spec.training.autocast to float16, which scales the loss, or remove the scaler"
+            remedy = (
+                "on GPUs, set spec.training.autocast to float16, which scales the loss; or remove the scaler"
+            )
             self._refuse([Difference(fact, remedy)])
         scaler._enabled = False  # otherwise its step() fails, because the gradients are gone
         return unscaled

@@ -120,10 +120,12 @@ class Counterparts:
                 is_compared = key in group and key not in _NOT_COMPARED and key not in skipped
                 if is_compared and not _equal(group[key], expected):
                     fact = f"{own} has {key}={group[key]} for {name!r}"
-                    yield _other_value(fact, f"{settings.field}.{key}", expected, group[key])
+                    difference = _other_value(fact, f"{settings.field}.{key}", expected, group[key])
+                    yield _in_a_group(difference, optimizer, key, group[key])
             rate = float(group["lr"])
             if index >= len(first_rates) or _equal(rate, first_rates[index]):
-                yield from self._of_rate(own, rate, name, settings)
+                for difference in self._of_rate(own, rate, name, settings):
+                    yield _in_a_group(difference, optimizer, "lr", rate)
             elif not _equal(rate, settings.arguments["lr"]) and not self._varies_rate:
                 yield _no_schedule(f"the code that changes the learning rate of {own} to {rate:g}", "")
 
@@ -262,8 +264,23 @@ def _other_value(fact: str, field: str, declared: object, wanted: object) -> Dif
     )
 
 
+def _in_a_group(difference: Difference, optimizer: Optimizer, key: str, value: object) -> Difference:
+    """Advise a parameter group instead, if the optimizer's groups have different values of `key`."""
+    if all(_equal(group.get(key), value) for group in optimizer.param_groups):
+        return difference
+    return difference._replace(
+        remedy=f"give the parameters of that group {key}: {value} in spec.training.optimizer.groups, or "
+        f"remove that code. {KEPT}"
+    )
+
+
 def _no_schedule(what: str, declaration: str) -> Difference:
-    value = f"to {declaration}, in which a step is one update" if declaration else "or warmup instead"
+    value = "or warmup instead"
+    if declaration:
+        value = (
+            f"to {declaration}, in which a step is one update (if the script steps it once per epoch, "
+            "convert its arguments to updates)"
+        )
     return Difference(
         f"{what} has no effect, and spec.training.schedule is not set",
         f"set spec.training.schedule {value}, or remove that code. {KEPT}",
