@@ -251,11 +251,11 @@ def test_an_ema_can_be_enabled_later_and_disabled_again(toys, tmp_path):
 
 
 def test_a_checkpoint_of_a_later_format_is_refused(toys, tmp_path, monkeypatch):
-    monkeypatch.setattr("backupsync_aggregator.checkpoints.serialization.FORMAT", 5)
+    monkeypatch.setattr("backupsync_aggregator.checkpoints.serialization.FORMAT", 6)
     directory = claimed(tmp_path)
     directory.save(1, fresh(toys, toys.spec()), {})
     monkeypatch.undo()
-    with pytest.raises(CheckpointError, match=r"format 5.* 1, 2, 3 and 4"):
+    with pytest.raises(CheckpointError, match=r"format 6.* 1 to 5"):
         directory.load_newest(toys.spec())
 
 
