@@ -314,6 +314,7 @@ def _fields_affecting_weights(given: JobSpec) -> dict[str, Any]:
         relevant["aggregation"].pop(name, None)
     irrelevant = (*_END, "initFrom", "minBatchSize", "maxLeftOut")
     relevant["training"] = {k: v for k, v in spec["training"].items() if k not in irrelevant}
+    del relevant["training"]["evaluation"]["deadlineSeconds"]
     relevant["worker"] = {"processes": given.worker.process_count}
     return relevant
 
