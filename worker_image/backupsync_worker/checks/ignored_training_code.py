@@ -84,8 +84,8 @@ def report_missing_trainer(model: nn.Module, notice: Notice) -> None:
             notice(
                 reasons.LIGHTNING_TRAINER_MISSING,
                 f"{kind.__name__} trains without a Lightning Trainer, so {', '.join(facts)}",
-                "keep the Trainer and run its script in DDP mode (spec.program.ddp: true), or count the steps "
-                "yourself and move the code of the hooks into the loss function",
+                "keep the Trainer and run its script in DDP mode (spec.program.ddp: true), or count the "
+                "steps yourself and move the code of the hooks into the loss function",
             )
 
 
