@@ -164,7 +164,7 @@ def test_an_abandoned_checkpoint_can_be_chosen_until_a_new_one_is_written(finish
 
 
 def test_no_reader_takes_an_abandoned_checkpoint_or_model(finished, tmp_path):
-    write_evaluated_model(HeldModel(5, lambda: {"w": torch.zeros(1)}), finished.out)
+    write_evaluated_model(HeldModel(5, lambda: {"w": torch.zeros(1)}, {}), finished.out)
     job = finished.start(EVALUATED, best=BEST_LOSS, resumeIteration=4)
     assert job.resumed_at() == 4
     assert not {MODEL, BEST, EVALUATING} & {path.name for path in job.out.iterdir()}
