@@ -99,7 +99,9 @@ class InProcessStore(StoreBase):
         return UpdateStats(applied.learning_rate, applied.scale, applied.noise, applied.normalized)
 
     def _migrate(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
-        model = migrate_roles(self.parameters, schema, {f"buffer.{name}": one for name, one in added.items()})
+        model = migrate_roles(
+            self.parameters, schema, {f"buffer.{name}": value for name, value in added.items()}
+        )
         model.rate = self.rate
         if self.parameters.shared_memory is not None:
             model.share()

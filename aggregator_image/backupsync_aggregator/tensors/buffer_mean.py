@@ -172,7 +172,9 @@ class BufferMean:
             return {}, set()
         written = [(slot, _written(slot, gradients)) for slot in self._written]
         old = [slot_view(section, slot).clone() for slot in self._written]
-        ordered = sorted(gradients, key=lambda one: -one.examples) if self._local_steps else gradients
+        ordered = (
+            sorted(gradients, key=lambda gradient: -gradient.examples) if self._local_steps else gradients
+        )
         sent = [gradient.buffers for gradient in ordered if gradient.buffers is not None]
         current = section.numpy().data
         partial = self._merge_partial(sent, current)

@@ -53,7 +53,9 @@ def _digests_of(tensors: Mapping[str, Tensor], ordered: Mapping[str, bytes]) -> 
     Model files and checkpoints store them, so their formulas must not change.
     """
     checksums = {
-        LOCAL_PARAMETERS: repr(sorted((unwrapped_key(name), one.hex()) for name, one in ordered.items())),
+        LOCAL_PARAMETERS: repr(
+            sorted((unwrapped_key(name), digest.hex()) for name, digest in ordered.items())
+        ),
         LOCAL_PARAMETER_SUMS: repr(sorted(fingerprints(tensors).items())),
     }
     return {kind: hashlib.sha256(text.encode()).digest() for kind, text in checksums.items()}

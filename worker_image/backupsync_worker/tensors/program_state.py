@@ -173,7 +173,9 @@ class ProgramState:
             for name in self._copies.keys() - entries.keys():  # the job has returned to a checkpoint
                 if name in self._pieces:
                     self._pieces[name].read(None, keeps_changes=False)
-        self._copies = {name: self._copies.get(name) or self._copy_of(one) for name, one in entries.items()}
+        self._copies = {
+            name: self._copies.get(name) or self._copy_of(entry) for name, entry in entries.items()
+        }
         return self._copies
 
     def record(self, trainable: list[nn.Parameter]) -> None:

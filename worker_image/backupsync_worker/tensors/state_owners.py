@@ -195,7 +195,9 @@ def _has_array(value: Any) -> bool:
 
 
 def _is_names(value: Any) -> bool:
-    return isinstance(value, str) or (type(value) in (list, tuple) and any(type(one) is str for one in value))
+    return isinstance(value, str) or (
+        type(value) in (list, tuple) and any(type(item) is str for item in value)
+    )
 
 
 def find_owners(model: nn.Module, program: Any, synchronized: Collection[tuple[int, str]]) -> list[Owner]:
