@@ -37,8 +37,8 @@ def enable(
             if the job has several nodes, and otherwise to 1.
         port: The aggregator's TCP port on the host of rank 0. Defaults to a free one.
         trace: A file for the times and outcomes of every iteration, as JSON lines.
-        skip_policy: `"Throughput"` skips a pass only for a slow machine or late data, and only if that lowers
-            the time per trained example. `"IterationTime"` lets any late worker skip.
+        skip_policy: `"Throughput"` skips a pass only for a slow machine, and only if that lowers the time per
+            trained example. `"IterationTime"` lets any late worker skip.
 
     Raises:
         BackupSyncError: An argument is invalid, or does not fit the world size.

@@ -37,8 +37,8 @@ def _parser() -> argparse.ArgumentParser:
         "--skip-policy",
         default="Throughput",
         metavar="POLICY",
-        help="Throughput (default) skips only for a slow machine or late data, if that lowers the time per "
-        "trained example; IterationTime lets any late worker skip",
+        help="Throughput (default) skips only for a slow machine, if that lowers the time per trained "
+        "example; IterationTime lets any late worker skip",
     )
     option("--port", type=int, default=0, help="the aggregator's port, beside rank 0 (default: a free one)")
     option("--trace", metavar="FILE", help="append the times of every iteration to FILE, as JSON lines")

@@ -28,14 +28,6 @@ _MAX_GRACE: Final = 2 * TOLERANCE
 before it may skip it, as a fraction of an iteration. The wait grows with the spread of the first N workers'
 arrival times. It is capped, so that one late worker among them cannot keep an even later one from
 skipping."""
-_DELAY_WORTH_ASKING: Final = 0.5
-"""How late a rank's data must be before the rank asks whether to skip its backward pass. The unit is the
-iteration time divided by the number of backward passes of all workers. Skipping lowers the time per trained
-example only for a delay above 1. This value is lower as a margin, because the iteration time is estimated
-from earlier iterations."""
-_CLEAR_CHANGE: Final = 1.25
-"""The threshold from which a rank's data counts as late is updated only if it changes by this factor, because
-each update is a message to all ranks."""
 _MAX_OPEN: Final = 4096
 """The most backward passes that are remembered for iterations which not all ranks have finished. It bounds
 the aggregator's memory."""
@@ -66,8 +58,8 @@ class Update(NamedTuple):
 class _OpenPass:
     """Tracks which ranks have reached one backward pass of an unfinished iteration, and who may skip it."""
 
-    arrivals: dict[int, Arrival] = field(default_factory=dict)
-    """For each rank that has reached this backward pass, its `Ready` message and when that came."""
+    arrived: set[int] = field(default_factory=set)
+    """The ranks that have reached this backward pass."""
     ready_ranks: Counter[int] = field(default_factory=Counter)
     """By worker, how many of its ranks have reached this backward pass."""
     workers_ready_at: list[float] = field(default_factory=list)
@@ -111,9 +103,6 @@ class Decider:
         """By iteration, the ranks that have reported finishing its last backward pass."""
         self._last_iteration: int | None = None
         self._last_ended_at = 0.0
-        self._late_seconds: float | None = None
-        """A rank's data counts as late if the rank spends more than this between a backward pass and the next
-        forward pass. None during the warm-up, and under the skip policy IterationTime."""
 
     @property
     def due(self) -> float | None:
@@ -128,12 +117,9 @@ class Decider:
         return self.workers > 1 and len(self.history.seconds) >= WARM_UP and not self.unequal_passes
 
     def pace(self, rank: int) -> Pace:
-        """Return the message that tells `rank` in which cases to ask whether to skip a backward pass."""
-        if not self._is_deciding:
-            return Pace(slow=False)
-        has_backups = bool(self.backups)
-        is_slow = has_backups and rank in self.policy.asking
-        return Pace(slow=is_slow, late_seconds=self._late_seconds, asks_if_late=has_backups)
+        """Return the message that tells `rank` whether to ask for a skip before each backward pass."""
+        may_skip = self._is_deciding and bool(self.backups)
+        return Pace(slow=may_skip and rank in self.policy.asking, has_backups=may_skip)
 
     def on_ready(self, rank: int, ready: Ready, now: float) -> Decision | None:
         """Record that a rank has reached a backward pass, and decide whether it skips that pass.
@@ -147,19 +133,16 @@ class Decider:
         if len(self._passes) > _MAX_OPEN:
             oldest_iteration, _ = min(self._passes)
             self._forget(oldest_iteration)
-        if rank not in open_pass.arrivals:
+        if rank not in open_pass.arrived:
             self.policy.latest[rank] = arrival
-            open_pass.arrivals[rank] = arrival
+            open_pass.arrived.add(rank)
             open_pass.ready_ranks[worker] += 1
             if open_pass.ready_ranks[worker] == self.processes and self.policy.pushes:
                 self._on_worker_ready(key, open_pass, now)
 
-        should_skip = False
-        # Without backup workers no rank asks, but the policy's choices give the prediction.
-        if self._is_deciding and (ready.waits or not self.backups):
-            should_skip = self.policy.skips(rank, arrival, open_pass.arrivals)
         if not ready.waits:
             return None
+        should_skip = self._is_deciding and self.policy.skips(rank, arrival)
         return Decision(ready.iteration, ready.index, skip=should_skip and self._permit(open_pass, worker))
 
     def expire(self, now: float) -> list[tuple[int, Decision]]:
@@ -176,7 +159,7 @@ class Decider:
             open_pass = self._passes[iteration, index]
             accumulates = self.history.passes > 1
             for rank in range(len(self.history.ranks)):
-                if rank in open_pass.arrivals:
+                if rank in open_pass.arrived:
                     continue
                 if accumulates and rank in self.policy.asking:
                     continue  # when it asks, the policy chooses among all its passes
@@ -271,26 +254,6 @@ class Decider:
             return
         self.policy.backups = max(1, self.backups)
         self.policy.plan()
-        if not self.policy.pushes:
-            self._update_late_seconds()
-
-    def _update_late_seconds(self) -> None:
-        """Recompute the time between two steps above which a rank's data counts as late.
-
-        It is the usual time plus a delay from which skipping a backward pass may pay. Small changes are
-        ignored.
-        """
-        timelines = self.history.timelines
-        usual_seconds = min(map(_median_seconds_before_first_pass, timelines))
-        delay_seconds = self.policy.part_of_iteration(
-            _DELAY_WORTH_ASKING / self.workers / timelines[0].passes
-        )
-        late_seconds = usual_seconds + delay_seconds
-        if self._late_seconds is not None:
-            change = late_seconds / self._late_seconds
-            if 1 / _CLEAR_CHANGE < change < _CLEAR_CHANGE:
-                return
-        self._late_seconds = late_seconds
 
     def _forget(self, iteration: int) -> None:
         """Discard the ranks' reports and the deadlines for this iteration and all earlier ones."""
@@ -310,7 +273,3 @@ def _reported_skips(work: list[Work]) -> Skips:
         if indexes:
             skips[rank] = indexes
     return skips
-
-
-def _median_seconds_before_first_pass(timeline: Timeline) -> float:
-    return median(work.passes[0].done.other for work in timeline.work)

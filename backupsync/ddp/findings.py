@@ -199,7 +199,8 @@ def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: 
     history = decider.history.ranks[rank]
     extra_other_seconds = work[rank].other_seconds - min(other.other_seconds for other in work)
     late_data = extra_other_seconds > _EXPLAINED_SHARE * wait
-    if ends_with is not None and (late_data or history.is_slow):
+    would_skip = history.is_slow or (late_data and decider.policy.pushes)
+    if ends_with is not None and would_skip:
         return _in_collective(ends_with, late_data=late_data)
     if not decider.backups:  # nobody expects a skip, and the time breakdown names the cause
         return None
@@ -256,8 +257,8 @@ def _slow(history: RankHistory) -> Remark:
 _SEE_BREAKDOWN: Final = "the time breakdown says what is known about the cause"
 _LATE_DATA: Final = Remark(
     reasons.SKIPPING_DOES_NOT_PAY,
-    " to load its data or do other work between passes; skipping would not lower the time per trained "
-    "example",
+    " to load its data or do other work between passes; that is no reason to skip, because the model must "
+    "also learn from examples that are slow to load",
     "the time breakdown says whether data loading or other work takes that time",
 )
 _COSTLY: Final = Remark(

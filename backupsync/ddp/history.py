@@ -134,7 +134,8 @@ class RankHistory:
 
         If the loader cannot keep up, this reduces the time that skipping saves.
         """
-        without_longest = sorted(self.extra_other)[:-1]  # the longest may have been a checkpoint
+        earlier = list(self.extra_other)[:-1]  # the latest may have been the wait for the next batch
+        without_longest = sorted(earlier)[:-1]  # the longest may have been a checkpoint
         return fmean(without_longest or [0.0])
 
     def judge(self, factor: float, chance: float) -> None:

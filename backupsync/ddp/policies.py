@@ -5,12 +5,12 @@ A position is the index of a pass within its iteration. Without gradient accumul
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from itertools import islice
 from statistics import fmean, median
 from typing import ClassVar, Final, NamedTuple
 
-from backupsync.ddp.history import WINDOW, History
+from backupsync.ddp.history import History
 from backupsync.ddp.timeline import Skips, Timeline, Work
 from backupsync.waiting.time_per_example import MIN_SECONDS, pays
 from backupsync.wire.ddp_messages import Ready
@@ -18,14 +18,6 @@ from backupsync.wire.ddp_messages import Ready
 TOLERANCE: Final = 0.1
 """Under the skip policy IterationTime, the fraction of an iteration by which a rank may finish after the N-th
 fastest worker without skipping a backward pass. N is the number of workers minus the backup workers."""
-_COSTLY_FORWARD: Final = 1.25
-"""A rank whose data was late does not skip the backward pass if the forward pass took more than this many
-times as long as usual. Costly batches are often slow to load too, and skipping them would bias the
-training."""
-_COSTLY_SIZE: Final = 1.1
-"""A rank whose data was late does not skip the backward pass if the batch's input is more than this many
-times the usual size, as that would bias the training. Sizes have no noise, so the margin is smaller than for
-times."""
 _TOLERATED_EXCESS: Final = 0.25
 """When several slow ranks skip backward passes, the fraction of a backward pass by which one may finish after
 the slowest, instead of skipping one more. Without it, a rank that is slightly behind would lose a whole
@@ -37,13 +29,6 @@ class Arrival(NamedTuple):
 
     ready: Ready
     at: float
-
-
-class _Choice(NamedTuple):
-    """The indexes of the backward passes that a rank is to skip in one iteration."""
-
-    iteration: int
-    indexes: set[int]
 
 
 class Policy(ABC):
@@ -72,11 +57,8 @@ class Policy(ABC):
         """After an iteration, choose the ranks that must ask before each backward pass whether to skip it."""
 
     @abstractmethod
-    def skips(self, rank: int, arrival: Arrival, arrivals: Mapping[int, Arrival]) -> bool:
-        """Whether `rank` should skip the backward pass that it has just reached (`arrival`).
-
-        `arrivals` has all ranks that have reached that pass so far.
-        """
+    def skips(self, rank: int, arrival: Arrival) -> bool:
+        """Whether `rank` should skip the backward pass that it has just reached, and asks about."""
 
     @abstractmethod
     def predict(self, timeline: Timeline) -> Skips:
@@ -107,52 +89,39 @@ class Policy(ABC):
 class Throughput(Policy):
     """The policy that skips a backward pass only if that lowers the time per trained example.
 
-    It skips only for a slow machine or for late data. A slow machine's skipped passes are planned from
-    earlier iterations, so they do not depend on its current batch.
+    It skips only for a slow machine. The skipped passes are planned before their iteration, and nothing that
+    a rank reports about its current batch changes the plan, so they are a fair sample of the rank's data.
     """
 
     def __init__(self, history: History, workers: int) -> None:
         super().__init__(history, workers)
-        self._skips_per_iteration: dict[int, int] = {}
-        """For each slow rank, how many backward passes it is planned to skip in each iteration."""
-        self._chosen: dict[int, _Choice] = {}
-        """For each rank, the backward passes that were chosen to be skipped in its latest iteration."""
+        self._planned: Skips = {}
+        """For each slow rank, the backward passes that it is to skip in the current iteration."""
 
     def plan(self) -> None:
-        """Choose how many backward passes each slow rank skips per iteration.
+        """Choose the backward passes that each slow rank skips in the next iteration.
 
-        The choice is the one that would have given the lowest time per example in the last iterations.
+        Their number is the one that would have given the lowest time per example in the last iterations.
         """
-        self._skips_per_iteration = self._best_option()
-        self.asking = set(self._skips_per_iteration)
+        all_passes = range(self.history.passes)
+        option = self._best_option()
+        self._planned = {rank: self.positions(count, all_passes) for rank, count in option.items()}
+        self.asking = set(option)
 
-    def skips(self, rank: int, arrival: Arrival, arrivals: Mapping[int, Arrival]) -> bool:
-        """Whether `rank` should skip the backward pass that it has reached.
+    def skips(self, rank: int, arrival: Arrival) -> bool:
+        """Whether the plan has the backward pass that `rank` has reached."""
+        return arrival.ready.index in self._planned.get(rank, ())
 
-        It should if that was planned for its slow machine, or if the skip makes up for late data.
-        """
-        ready = arrival.ready
-        choice = self._chosen.get(rank)
-        if choice is None or choice.iteration != ready.iteration:
-            choice = _Choice(ready.iteration, set(self._planned(rank, ready)))
-            self._chosen[rank] = choice
-        if ready.data_was_late and rank not in self._skips_per_iteration:
-            choice.indexes.update(self._for_late_data(rank, arrival, arrivals, choice.indexes))
-        return ready.index in choice.indexes
-
-    def predict(self, timeline: Timeline) -> Skips:
-        """Return, by rank, the backward passes that this policy chose to skip in the iteration just ended."""
-        iteration = timeline.work[0].passes[-1].done.iteration
-        return {
-            rank: choice.indexes
-            for rank, choice in self._chosen.items()
-            if choice.iteration == iteration and choice.indexes
-        }
+    def predict(self, timeline: Timeline) -> Skips:  # noqa: ARG002
+        """Return, by rank, the backward passes that were planned for the iteration that has just ended."""
+        return self._planned
 
     def _best_option(self) -> dict[int, int]:
         """Return how many backward passes per iteration each slow rank should skip; empty if no skip pays.
 
         Recent iterations are replayed with each option, and the one with the lowest time per example wins.
+        The latest is left out, because a loop that fetches ahead, as Accelerate's does, has loaded the next
+        batch in it.
         """
         history = self.history
         slow_ranks = [rank for rank, rank_history in enumerate(history.ranks) if rank_history.is_slow]
@@ -160,8 +129,8 @@ class Throughput(Policy):
             return {}
         slow_ranks.sort(key=lambda rank: -history.ranks[rank].slowdown)
         slow_iterations = len(history.ranks[slow_ranks[0]].factors)
-        window = list(islice(history.timelines, slow_iterations))
-        plain_seconds = median(list(history.plain_seconds)[-slow_iterations:])
+        window = list(islice(history.timelines, 1, slow_iterations))
+        plain_seconds = median(list(history.plain_seconds)[-slow_iterations:-1])
 
         best_option: dict[int, int] = {}
         best_per_example = math.inf
@@ -221,108 +190,6 @@ class Throughput(Policy):
         loader_wait = max((self.history.ranks[rank].loader_wait for rank in option), default=0.0)
         return fmean(savings) - loader_wait, fmean(shares)
 
-    def _planned(self, rank: int, ready: Ready) -> list[int]:
-        """Return the indexes of the backward passes that a slow rank skips in this iteration.
-
-        The list is empty if no skips are planned for the rank, or its forward time shows that it has
-        recovered.
-        """
-        if rank not in self._skips_per_iteration:
-            return []
-        # It has recovered if its forward time is nearer to a normal one than to its slow ones, as a ratio.
-        halfway_factor = math.sqrt(self.history.ranks[rank].slowdown)
-        if ready.forward * halfway_factor < min(self._forward_times(rank, ready.index)):
-            return []
-        return self.positions(self._skips_per_iteration[rank], range(self.history.passes))
-
-    def _for_late_data(
-        self, rank: int, arrival: Arrival, arrivals: Mapping[int, Arrival], chosen: set[int]
-    ) -> list[int]:
-        """Return the indexes of further backward passes that a rank skips to make up for late data.
-
-        `chosen` has those that it already skips in this iteration. `arrival` is its message that it has
-        reached a backward pass, and `arrivals` has those of all ranks that have reached that pass.
-        """
-        ready = arrival.ready
-        timeline = self.history.timelines[0]
-        skipping_workers = {self._worker(rank), *map(self._worker, self._skips_per_iteration)}
-        if len(skipping_workers) > self.backups or ready.index >= timeline.passes:
-            return []
-        all_ranks = range(len(self.history.ranks))
-        computing_ranks = [other for other in all_ranks if self._worker(other) not in skipping_workers]
-        if any(other not in arrivals for other in computing_ranks):
-            return []  # a rank that computes is even later
-        if self._is_costly(rank, ready):
-            return []
-
-        others_end = max(self._end_of_backward(other, arrivals[other]) for other in computing_ranks)
-        behind_seconds = self._end_of_backward(rank, arrival) - others_end
-        extra_loading = ready.other - median(arrivals[other].ready.other for other in computing_ranks)
-        delay = min(behind_seconds, extra_loading)
-
-        # Once a collective has made the other ranks wait, no skip gives that time back.
-        stage = timeline.forward_stage[ready.index]
-        candidates = [
-            index
-            for index in range(ready.index, timeline.passes)
-            if timeline.backward_stage[index] == stage and index not in chosen
-        ]
-        history = self.history.ranks[rank]
-        avoidable = history.ratio * ready.forward - median(history.skip_seconds)
-        return self._positions_that_pay(candidates, delay, avoidable)
-
-    def _end_of_backward(self, rank: int, arrival: Arrival) -> float:
-        """Predict when a rank will finish the backward pass that it has reached, on `arrival.at`'s clock."""
-        return arrival.at + self.history.ranks[rank].ratio * arrival.ready.forward
-
-    def _positions_that_pay(self, candidates: list[int], delay: float, avoidable: float) -> list[int]:
-        """Choose which backward passes a rank skips to make up for being `delay` seconds late.
-
-        `candidates` and the result are micro-batch indexes. Each skip saves the rank `avoidable` seconds, and
-        is chosen only if it lowers the time per trained example.
-        """
-        if delay <= 0 or avoidable <= 0:
-            return []
-        passes = self.history.timelines[0].passes
-        share_per_pass = 1 / (self.workers * passes)
-        plain_seconds = median(self.history.plain_seconds)
-        needed = math.ceil(delay / avoidable)
-        picked: list[int] = []
-        saved = 0.0
-        for index in self.positions(min(len(candidates), needed), candidates):
-            skips_last_pass = passes - 1 in (*picked, index)
-            lost_overlap = self.history.lost_overlap if skips_last_pass else 0.0
-            saved_with_this = min(delay, (len(picked) + 1) * avoidable - lost_overlap)
-            if pays(saved_with_this - saved, plain_seconds, share_per_pass):
-                picked.append(index)
-                saved = saved_with_this
-        return picked
-
-    def _is_costly(self, rank: int, ready: Ready) -> bool:
-        """Whether the rank's current batch has a clearly larger input or slower forward pass than usual."""
-        sizes: list[int] = []
-        for timeline in islice(self.history.timelines, WINDOW):
-            for work in timeline.work:
-                sizes += [pass_.done.size for pass_ in work.passes]
-        usual_forward = median(self._forward_times(rank, ready.index))
-        is_larger = ready.size > _COSTLY_SIZE * median(sizes)
-        is_slower = ready.forward > _COSTLY_FORWARD * usual_forward + MIN_SECONDS
-        return is_larger or is_slower
-
-    def _forward_times(self, rank: int, index: int) -> list[float]:
-        """Return a rank's forward times for micro-batch `index` in recent iterations.
-
-        For a slow machine, only the iterations since it became slow are included.
-        """
-        history = self.history.ranks[rank]
-        iterations = len(history.factors) if history.is_slow else WINDOW
-        times = []
-        for timeline in islice(self.history.timelines, iterations):
-            passes = timeline.work[rank].passes
-            nearest_index = min(index, len(passes) - 1)
-            times.append(passes[nearest_index].done.forward)
-        return times
-
 
 class IterationTime(Policy):
     """The policy that lets a late rank skip a backward pass whenever that shortens the iteration.
@@ -340,11 +207,9 @@ class IterationTime(Policy):
         limit = self._latest_tolerated(self._by_worker(full_seconds))
         self.asking = {rank for rank, seconds in enumerate(full_seconds) if seconds > limit}
 
-    def skips(self, rank: int, arrival: Arrival, arrivals: Mapping[int, Arrival]) -> bool:  # noqa: ARG002
+    def skips(self, rank: int, arrival: Arrival) -> bool:
         """Whether `rank` must skip its current backward pass to finish in time with the other workers."""
         ready = arrival.ready
-        if not ready.waits:
-            return False
         forward = ready.forward
         if last_report := self.history.ranks[rank].last:
             forward = min(forward, last_report.forward)  # this forward pass may have had a pause

@@ -92,17 +92,17 @@ MOST_PASSES_SKIPPED = groups.TRAINING_WARNINGS.declare(
 )
 SKIPPING_DOES_NOT_PAY = groups.TRAINING_WARNINGS.declare(
     "SkippingDoesNotPay",
-    "The ranks of a DDP job wait for late workers that do not skip. Either they have costly batches, which "
-    "the model must learn from, or skipping for their slow machine or late data would raise the time per "
-    "trained example.",
+    "The ranks of a DDP job wait for late workers that do not skip. Either their batches are costly or "
+    "slow to load, and the model must learn from those, or skipping for their slow machine would raise the "
+    "time per trained example.",
     remedy="The time breakdown, which `backupsync explain` shows, says what is known about the cause. "
     "`aggregation.skipPolicy: IterationTime` skips these passes, but changes what the model learns or how "
     "long that takes.",
 )
 BUFFER_BROADCAST_WAITS = groups.TRAINING_WARNINGS.declare(
     "BufferBroadcastWaits",
-    "In a DDP job, all ranks wait for a worker's late data when DDP broadcasts the model's buffers before "
-    "the forward pass. No skip can save that time.",
+    "In a DDP job, all ranks wait for a worker that could skip, when DDP broadcasts the model's buffers "
+    "before the forward pass. No skip can save that time.",
     remedy="Pass `broadcast_buffers=False` to `DistributedDataParallel` (`forward_sync_buffers=False` from "
     "torch 2.13 on), unless the ranks need rank 0's buffers in every step.",
 )

@@ -212,9 +212,9 @@ class AggregationSpec(SpecModel):
     abandon_late: bool = True
     """Whether late workers stop computing their mini-batch at the next gradient bucket or micro-batch."""
     skip_policy: SkipPolicy | None = None
-    """With program.ddp, which late workers may skip a backward pass. Throughput skips only for a slow machine
-    or late data, and only if that lowers the time per trained example. IterationTime lets any late worker
-    skip, also one with a costly batch, which shortens iterations at any price. Defaults to Throughput."""
+    """With program.ddp, which late workers may skip a backward pass. Throughput skips only for a slow
+    machine, and only if that lowers the time per trained example. IterationTime lets any late worker skip,
+    also one with a costly batch, which shortens iterations at any price. Defaults to Throughput."""
     non_finite_limit: int = Field(default=10, ge=1)
     """Number of consecutive gradients with NaN or infinity after which the job fails as Diverged."""
     wire: WireSpec = WireSpec()

@@ -67,12 +67,6 @@ class Ready(Message, tag="ready", frozen=True):
     waits: bool = False
     """Whether the rank waits for the aggregator's `Decision`, which says if it may leave out this backward
     pass, before it continues."""
-    other: Seconds = 0.0
-    size: Index = 0
-    data_was_late: bool = False
-    """Whether the rank's time between two passes, which includes data loading, exceeded `Pace.late_seconds`,
-    and skipping the backward pass could make up for the delay. If data is prefetched, that is so only when
-    such delays are rare."""
 
 
 class Wait(Struct, frozen=True, forbid_unknown_fields=True):
@@ -277,18 +271,14 @@ class Decision(Message, tag="decision", frozen=True):
 
 
 class Pace(Message, tag="pace", frozen=True):
-    """Tells a rank when to ask the aggregator whether it may skip a backward pass.
+    """Tells a rank whether to ask the aggregator if it may skip a backward pass.
 
     A rank that is `slow` asks before every one.
     """
 
     slow: bool
-    late_seconds: Seconds | None = None
-    """If a rank spends more than these seconds between two passes, its data counts as late. None if no limit
-    is known yet."""
-    asks_if_late: bool = False
-    """Whether the rank should ask to leave out its backward pass after its data was late. False in a job
-    without backup workers, which only predicts what leaving out passes would save."""
+    has_backups: bool = False
+    """Whether the job has backup workers and is past its warm-up, so that any rank may come to skip."""
 
 
 class Continue(Message, tag="continue", frozen=True):

@@ -14,7 +14,7 @@ from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.busy_threads import ThreadLoad
 from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES
 
-PROTOCOL: Final = 21
+PROTOCOL: Final = 22
 """The version of the messages between all processes of a job: the aggregator, workers, shards and DDP ranks.
 Any change of a message needs a new one."""
 

@@ -53,7 +53,7 @@ class Peer:
         """Report a forward pass, and ask for a decision if the aggregator has said so."""
         while self._socket.poll(0):
             self._asks = self._expect(wire.Pace).slow
-        self.send(wire.Ready(iteration, 0, forward, self._asks, other=0.02, size=4096))
+        self.send(wire.Ready(iteration, 0, forward, self._asks))
         return self._asks and self._expect(wire.Decision).skip
 
     def _expect(self, kind: type[_M]) -> _M:

@@ -1528,9 +1528,9 @@ spec:
                   skipPolicy:
                     description: >-
                       With program.ddp, which late workers may skip a backward pass. Throughput skips
-                      only for a slow machine or late data, and only if that lowers the time per trained
-                      example. IterationTime lets any late worker skip, also one with a costly batch,
-                      which shortens iterations at any price. Defaults to Throughput.
+                      only for a slow machine, and only if that lowers the time per trained example. IterationTime
+                      lets any late worker skip, also one with a costly batch, which shortens iterations
+                      at any price. Defaults to Throughput.
                     type: string
                     enum:
                     - Throughput

@@ -187,8 +187,8 @@ class JobOptions(NamedTuple):
             metavar="Throughput|IterationTime",
             case_sensitive=False,
             help="In DDP mode, which late workers may skip a backward pass. Throughput skips only for a "
-            "slow machine or late data, and only if that lowers the time per trained example. IterationTime "
-            "lets any late worker skip, also one with a costly batch. (default: Throughput)",
+            "slow machine, and only if that lowers the time per trained example. IterationTime lets any "
+            "late worker skip, also one with a costly batch. (default: Throughput)",
         ),
     ] = None
     name: NameOption = None

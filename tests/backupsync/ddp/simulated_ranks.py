@@ -65,7 +65,6 @@ class Job:
 
     def train(self, rank, iteration):
         passes = self.passes(rank, iteration) if callable(self.passes) else self.passes
-        asks = False
         for index in range(passes):
             times, last, waits = self.times(rank, iteration, index), index == passes - 1, []
             # A loader that prefetches has a batch every `loader` seconds.
@@ -77,16 +76,13 @@ class Job:
                     waits.append(Wait(place, other, name))
                     yield WAIT
             yield times.forward
-            pace = self.decider.pace(rank)
-            late = pace.late_seconds is not None and not self.loader(rank) and other > pace.late_seconds
-            asks |= pace.slow or (late and pace.asks_if_late)
-            ready = {"other": other, "size": times.size, "data_was_late": late}
+            asks = self.decider.pace(rank).slow
             if self.collective:
-                self.decider.on_ready(rank, Ready(iteration, index, times.forward, **ready), self.now)
+                self.decider.on_ready(rank, Ready(iteration, index, times.forward), self.now)
                 waits.append(Wait("forward", other + times.forward, self.collective))
                 yield WAIT
             skips = (rank, iteration, index) in self.permitted
-            ready = Ready(iteration, index, times.forward, waits=asks and not skips, **ready)
+            ready = Ready(iteration, index, times.forward, waits=asks and not skips)
             answer = self.decider.on_ready(rank, ready, self.now)
             if skips := self.skippable and (skips or (answer is not None and answer.skip)):
                 self.skipped[iteration, index].add(rank)

@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter
+from statistics import fmean
 
 import pytest
 from hypothesis import given
@@ -154,10 +155,12 @@ def test_a_slow_machine_that_also_saves_the_checkpoints_keeps_skipping():
     assert sum(0 in job.skipped.get((at, 0), ()) for at in range(60)) == 60 - ADAPTED
 
 
-def test_a_job_says_that_it_waits_for_late_data_that_is_not_worth_a_skip():
-    job = Job(stalls(1), workers=3)
-    assert not job.skipped
-    assert mentions(job.warnings[reasons.SKIPPING_DOES_NOT_PAY], "worker 2", "load its data")
+@pytest.mark.parametrize("script", ["plain", "accumulation", "buffers", "a collective before backward"])
+@pytest.mark.parametrize("every", [1, 4])
+def test_late_data_is_computed_and_the_job_says_that_it_waits_for_it(every, script):
+    job = Job(stalls(8, every), workers=8, **SCRIPTS[script])
+    assert (job.skipped, list(job.warnings)) == ({}, [reasons.SKIPPING_DOES_NOT_PAY])
+    assert mentions(job.warnings[reasons.SKIPPING_DOES_NOT_PAY], "worker 2", "load its data", "slow to load")
 
 
 def test_two_slow_machines_are_compared_with_the_fast_one():
@@ -200,16 +203,51 @@ def test_a_slow_machine_skips_long_and_short_batches_alike(visible):
     assert reasons.SLOW_BATCHES_DIFFER not in job.warnings
 
 
-def test_a_batch_that_is_slow_to_load_because_it_is_large_is_computed():
-    def times(rank, iteration, _):
-        return scaled(3, size=300, other=6) if rank == iteration % 4 else Times()
+BATCHES = {
+    "short": lambda times: times._replace(forward=times.forward / 10, backward=times.backward / 10, size=10),
+    "long": lambda times: times._replace(forward=times.forward * 9, backward=times.backward * 9, size=900),
+    "costly": lambda times: times._replace(forward=times.forward * 9, backward=times.backward * 9),
+    "slow to load": lambda times: times._replace(other=20),
+}
 
-    assert not Job(times).skipped
+
+def skips_with_changed_batch(factor, passes, change, changed_at):
+    """Return the skips up to iteration 12, if rank 2 has an unusual batch in iteration `changed_at`."""
+
+    def times(rank, iteration, index):
+        usual = slow(factor)(rank)
+        return change(usual) if (rank, iteration, index) == (2, changed_at, 0) else usual
+
+    return Job(times, workers=8, passes=passes, iterations=13).skipped
 
 
-def test_a_machine_that_has_recovered_computes_at_once_and_the_next_slow_one_skips():
+@pytest.mark.parametrize("factor", [1, 1.14, 1.2, 2.36])
+@pytest.mark.parametrize("passes", [1, 3])
+def test_a_batch_has_no_influence_on_whether_it_is_skipped(factor, passes):
+    usual = skips_with_changed_batch(factor, passes, None, changed_at=None)
+    for name, change in BATCHES.items():
+        assert skips_with_changed_batch(factor, passes, change, changed_at=12) == usual, name
+
+
+@pytest.mark.parametrize("factor", [1, 1.14, 1.2, 2.36])
+def test_neither_has_its_loading_if_the_loop_fetches_it_an_iteration_ahead(factor):
+    usual = skips_with_changed_batch(factor, 1, None, changed_at=None)
+    assert skips_with_changed_batch(factor, 1, BATCHES["slow to load"], changed_at=11) == usual
+
+
+@pytest.mark.parametrize("machine", [1, 2.36])
+def test_shuffled_costly_batches_of_the_same_shape_are_skipped_as_often_as_the_others(machine):
+    times = drawn(UNEVEN["one in five is long"], visible=False, machine=machine)
+    job = Job(times, workers=4, iterations=1000)
+    was_skipped = {True: [], False: []}
+    for at in range(1000):
+        was_skipped[times(2, at, 0).forward > machine].append(2 in job.skipped.get((at, 0), ()))
+    assert fmean(was_skipped[True]) == pytest.approx(fmean(was_skipped[False]), abs=0.05)
+
+
+def test_a_machine_that_has_recovered_skips_only_once_more_and_the_next_slow_one_skips():
     job = Job(lambda rank, at, _: scaled(2.36 if rank == at // 10 else 1))
-    assert job.skipped == {(at, 0): {at // 10} for at in range(ADAPTED, 40) if at % 10 >= 3}
+    assert job.skipped == {(at, 0): {(at - 1) // 10} for at in range(ADAPTED, 40) if at % 10 not in (1, 2)}
 
 
 @pytest.mark.parametrize("policy", SkipPolicy)
@@ -230,26 +268,10 @@ def test_only_the_slow_ranks_of_a_worker_skip(policy):
     assert Job(slow(2.36, (3, 5)), processes=3, policy=policy).skipped[5, 0] == {3, 5}
 
 
-@pytest.mark.parametrize("passes", [1, 4])
-def test_a_rank_makes_up_for_late_data_from_its_first_stall_on(passes):
-    job = Job(stalls(4, every=4), workers=8, passes=passes)
-    assert Counter(at for at, _ in job.skipped) == dict.fromkeys(range(4, 40, 4), min(2, passes))
-
-
-def test_late_data_is_judged_by_the_passes_of_the_latest_iteration():
-    job = Job(
-        lambda rank, at, index: Times(other=1 if (rank, at, index) == (2, 10, 2) else 0),
-        workers=8,
-        passes=lambda _, at: 1 if at < 4 else 4,
-        iterations=11,
-    )
-    assert job.skipped == {(10, 3): {2}}
-
-
-@pytest.mark.parametrize(("lost_overlap", "iterations"), [(0, [4, 6, 8, 10]), (1.5, [4, 6])])
-def test_late_data_is_computed_once_skips_have_lost_their_saving_in_the_all_reduce(lost_overlap, iterations):
-    job = Job(stalls(4, every=2), workers=16, all_reduce=7.5 + lost_overlap, exposed=7.5, iterations=11)
-    assert [at for at, _ in job.skipped] == iterations
+@pytest.mark.parametrize(("lost_overlap", "last_skip"), [(0, 19), (2.5, 5)])
+def test_a_slow_machine_computes_once_skips_have_lost_their_saving_in_the_all_reduce(lost_overlap, last_skip):
+    job = Job(slow(1.4), workers=16, all_reduce=7.5 + lost_overlap, exposed=7.5, iterations=20)
+    assert [at for at, _ in job.skipped] == list(range(ADAPTED, last_skip + 1))
 
 
 @pytest.mark.parametrize(
@@ -269,9 +291,9 @@ def test_late_data_is_computed_once_skips_have_lost_their_saving_in_the_all_redu
     ],
 )
 @pytest.mark.parametrize("backups", [0, 1])
-def test_late_data_that_all_ranks_have_waited_for_is_computed_and_explained(backups, script, reason, facts):
-    job = Job(stalls(2), workers=3, backups=backups, iterations=24, **script)
-    assert (job.skipped, job.saved, list(job.warnings)) == ({}, 0, [reason])
+def test_iteration_time_names_the_collective_that_waits_for_late_data(backups, script, reason, facts):
+    job = Job(stalls(2), workers=3, backups=backups, iterations=24, policy=ITERATION_TIME, **script)
+    assert (job.saved, list(job.warnings)) == (0, [reason])
     assert mentions(job.warnings[reason], "waited 40 s for worker 2", *facts)
     assert job.first_warned[reason] < 10
 
@@ -334,12 +356,16 @@ def test_a_slow_rank_computes_the_micro_batches_that_it_has_time_for(policy):
     assert sum(iteration == 11 for iteration, _ in job.skipped) == 4
 
 
-@pytest.mark.parametrize("policy", SkipPolicy)
 @pytest.mark.parametrize("passes", [2, 3, 8])
 @pytest.mark.parametrize(
-    "times",
-    [slow(1.5), stalls(2), lambda rank, _, index: Times(other=2 * (rank == 2 and index == 1))],
-    ids=["machine", "late first pass", "late second pass"],
+    ("times", "policy"),
+    [
+        (slow(1.5), SkipPolicy.THROUGHPUT),
+        (slow(1.5), ITERATION_TIME),
+        (stalls(2), ITERATION_TIME),
+        (lambda rank, _, index: Times(other=2 * (rank == 2 and index == 1)), ITERATION_TIME),
+    ],
+    ids=["machine", "machine at any price", "late first pass", "late second pass"],
 )
 def test_every_position_of_an_accumulated_step_keeps_its_weight(times, passes, policy):
     job, weights = Job(times, workers=3, passes=passes, policy=policy, iterations=200), Counter()

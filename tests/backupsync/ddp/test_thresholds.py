@@ -189,6 +189,12 @@ def test_the_time_without_skips_includes_the_saving_and_at_least_the_slowest_ran
     assert history.plain_seconds[-1] == plain_seconds
 
 
+def test_the_wait_for_a_loader_leaves_out_the_latest_and_the_longest():
+    rank = RankHistory()
+    rank.extra_other.extend([1, 50, 3, 20])
+    assert rank.loader_wait == 2
+
+
 def test_the_cost_of_a_skip_is_forgotten_after_200_iterations_without_one():
     history = started()
     iterate(history, [computed(all_reduce=1), skipped(backward=0.5, all_reduce=1)], times=3)
@@ -199,25 +205,20 @@ def test_the_cost_of_a_skip_is_forgotten_after_200_iterations_without_one():
 
 
 class Clocked:
-    """A decider for four equal workers, whose iterations take ten seconds unless the test says otherwise."""
+    """A decider under IterationTime for four equal workers, whose iterations have taken ten seconds."""
 
-    def __init__(self, policy):
-        self.decider = Decider(4, 1, policy=policy)
-        self.now = 0.0
-        self.iteration = 0
-        self.run(WARM_UP)
-
-    def run(self, iterations, seconds=10):
-        for _ in range(iterations):
-            self.now += seconds
+    def __init__(self):
+        self.decider = Decider(4, 1, policy=ITERATION_TIME)
+        self.iteration = WARM_UP
+        for iteration in range(WARM_UP):
             for rank in range(4):
-                self.decider.on_done(rank, replace(computed(3, other=1), iteration=self.iteration), self.now)
-            self.iteration += 1
+                done = replace(computed(3, other=1), iteration=iteration)
+                self.decider.on_done(rank, done, 10 * (iteration + 1))
 
 
 @pytest.mark.parametrize(("spread", "grace"), [(0, 0.5), (1, 1), (5, 2)])
 def test_the_grace_of_a_late_rank_grows_with_the_spread_of_the_others(spread, grace):
-    job = Clocked(ITERATION_TIME)
+    job = Clocked()
     for rank, at in enumerate([30, 30, 30 + spread]):
         job.decider.on_ready(rank, Ready(job.iteration, 0, 3.0), at)
     due = 30 + spread + grace
@@ -226,17 +227,8 @@ def test_the_grace_of_a_late_rank_grows_with_the_spread_of_the_others(spread, gr
     assert job.decider.due is None
 
 
-@pytest.mark.parametrize(
-    ("seconds", "late_seconds"), [(10, 2.25), (7, 2.25), (6, 1.75), (14, 2.25), (15, 2.875)]
-)
-def test_data_is_late_by_half_of_what_a_batch_is_worth_and_only_a_clear_change_is_sent(seconds, late_seconds):
-    job = Clocked(SkipPolicy.THROUGHPUT)
-    job.run(8, seconds)
-    assert job.decider.pace(0).late_seconds == late_seconds
-
-
 def test_passes_of_iterations_that_never_complete_are_forgotten():
-    job = Clocked(ITERATION_TIME)
+    job = Clocked()
     for rank in range(3):
         job.decider.on_ready(rank, Ready(job.iteration, 0, 3.0), 30)
     for later in range(1, 4096):
@@ -252,15 +244,6 @@ def test_iteration_time_tolerates_a_tenth_of_an_iteration(factor, asks):
     assert job.decider.pace(2).slow == asks
 
 
-@pytest.mark.parametrize(
-    ("batch", "skips"),
-    [({"size": 109}, True), ({"size": 111}, False), ({"forward": 1.25}, True), ({"forward": 1.26}, False)],
-)
-def test_late_data_is_no_reason_to_skip_a_costly_batch(batch, skips):
-    job = Job(lambda rank, at, _: Times(other=4, **batch) if (rank, at) == (2, 5) else Times(), iterations=6)
-    assert bool(job.skipped) == skips
-
-
 @pytest.mark.parametrize(("factor", "passes"), [(1.25, 1), (1.28, 2)])
 def test_a_second_slow_rank_skips_no_pass_for_a_quarter_of_its_time(factor, passes):
     """To keep up with rank 0, rank 1 would have to save 1.2 or 1.3 backward passes."""
@@ -268,16 +251,6 @@ def test_a_second_slow_rank_skips_no_pass_for_a_quarter_of_its_time(factor, pass
     job = Job(lambda rank, *_: scaled(speeds.get(rank, 1)), workers=8, backups=2, passes=4, iterations=7)
     last_skips = Counter(rank for index in range(4) for rank in job.skipped.get((6, index), ()))
     assert last_skips == {0: 3, 1: passes}
-
-
-@pytest.mark.parametrize(("factor", "skips"), [(1.9, False), (2.1, True)])
-def test_a_machine_has_recovered_once_it_is_nearer_to_normal_than_to_its_slow_time(factor, skips):
-    def times(rank, iteration, _):
-        if rank != 2:
-            return Times()
-        return scaled(factor if iteration == 6 else 4)
-
-    assert ((6, 0) in Job(times, iterations=7).skipped) == skips
 
 
 def in_turn(odd_times):
@@ -316,7 +289,7 @@ def test_only_waits_that_matter_are_reported(step, stall, every, warns):
     def times(rank, iteration, _):
         return scaled(step / 3, other=stall if rank == 2 and iteration % every == 0 else 0)
 
-    assert bool(Job(times, workers=3, backups=0, buffer="mean").warnings) == warns
+    assert bool(Job(times, workers=3, backups=0, buffer="mean", policy=ITERATION_TIME).warnings) == warns
 
 
 @pytest.mark.parametrize(("every", "who"), [(6, "for worker 2"), (4, "for one worker or another")])

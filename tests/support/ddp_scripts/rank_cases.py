@@ -4,7 +4,6 @@
 """
 
 import json
-import multiprocessing
 import os
 import sys
 from contextlib import contextmanager, nullcontext
@@ -18,7 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from backupsync.inject import InjectedStep, Resource
-from backupsync.wire.ddp_messages import Done, Pace, Ready
+from backupsync.wire.ddp_messages import Done, Pace
 from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.hooks import Hooks
 from backupsync_worker.ddp.reporter import Reporter
@@ -218,27 +217,6 @@ def only_a_function_named_zero_grad_may_read_gradients_between_micro_batches(ran
             rank.gradient(model, 1, 1)
         skippable.append(rank.sent(Done)[-1].skippable)
     return skippable
-
-
-def asks_for_stalls(rank, steps):
-    model = rank.wrap(nn.Linear(1, 1))
-    for step in range(max(steps) + 1):
-        rank.pace = Pace(False, 0.0 if step in steps else None, asks_if_late=True)
-        rank.gradient(model, 1)
-    return [step for step, ready in enumerate(rank.sent(Ready)) if ready.waits and ready.data_was_late]
-
-
-@case([20, 21, 25, 45])
-def a_rank_that_loads_its_own_data_asks_after_each_stall(rank):
-    return asks_for_stalls(rank, (20, 21, 25, 45))
-
-
-@case([20, 45])
-def a_rank_whose_loader_prefetches_asks_only_after_a_rare_stall(rank):
-    loader = iter(torch.utils.data.DataLoader(range(100), num_workers=1))
-    found = asks_for_stalls(rank, (20, 21, 25, 45))
-    assert multiprocessing.active_children() and next(loader) == 0
-    return found
 
 
 @case([True, False], ON_THE_MOCK)

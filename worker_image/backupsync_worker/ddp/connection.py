@@ -104,8 +104,8 @@ class Connection:
         self.has_backups = has_backups
         """Whether the job has had backup workers at any time."""
         self.pace = _NEVER_ASKS
-        """The aggregator's latest instruction on when this rank should wait for permission to skip a backward
-        pass: always if it is slow, when its data was late, or never."""
+        """The aggregator's latest instruction on whether this rank is slow, and should wait for permission to
+        skip each backward pass."""
         self.heartbeat: Callable[[], wire.Heartbeat] | None = None
         """The function that builds this process's heartbeat message. A background thread calls it a few times
         per second, also without a connection."""
@@ -240,7 +240,7 @@ class Connection:
                         self._decisions[iteration, index] = skip
                     case wire.Pace() as pace:
                         self.pace = pace
-                        self.has_backups |= self.pace.slow or self.pace.asks_if_late
+                        self.has_backups |= pace.has_backups
                     case wire.Stack(rank):
                         self.send(wire.Stack(rank, self.read_stack(rank)))
                     case command if isinstance(command, wire.Command):

@@ -6,7 +6,6 @@ sends the report.
 """
 
 import math
-import multiprocessing
 import threading
 import time
 from collections import Counter
@@ -31,9 +30,6 @@ from backupsync_worker.training.slowness_injection import pause
 _USAGE_SECONDS: Final = 0.2
 """The least time between two readings of the kernel's counters of CPU time and throttling. Straggler
 detection only uses their sums."""
-_ITERATIONS_BETWEEN_STALLS: Final = 16
-"""A prefetching data loader counts as able to keep up if its stalls are more than this many iterations apart.
-Only then does skipping a backward pass make up for a stall."""
 _MAX_WAITS: Final = 8
 """The most waits for collectives that are reported individually for one forward and backward pass, with their
 line in the script. The limit applies separately to the time before the forward pass, and to the forward pass
@@ -83,9 +79,8 @@ class Reporter:
         """How many iterations other ranks have counted but this one has not, as under DDP's `join()`. It is
         added to this rank's count, so that all report the same numbers."""
         self._in_forward = False
-        self._other_seconds: Callable[[], float] | None = None
-        """A function that returns the time between the previous backward pass and the start of this forward
-        pass. None until a forward pass has begun."""
+        self._forward_passes = 0
+        """How many forward passes with gradients have begun since the previous backward pass."""
 
         # The input of the current pass.
         self._examples = 0
@@ -125,11 +120,6 @@ class Reporter:
         self._waited_for_gpu = False
         """Whether the rank synchronized with its GPU to ask the aggregator if it could skip its latest
         backward pass, and then had to compute that pass after all."""
-        self._last_stall = -_ITERATIONS_BETWEEN_STALLS - 1
-        """The last iteration in which the rank's data loader delivered late."""
-        self._last_recoverable_stall = -_ITERATIONS_BETWEEN_STALLS - 1
-        """The last iteration in which the data loader delivered late in a way that skipping a backward pass
-        could make up for: the loader does not prefetch, or it rarely stalls."""
 
         # Injected slowness.
         self._inject = inject
@@ -249,11 +239,10 @@ class Reporter:
         self.stream = self._current_stream()
         self.host.out_of_data = False
         self.load_data()
-        other_seconds = self._end_other()
-        if self._other_seconds is None:  # this is the first forward pass since a backward pass
-            if buffer:
-                self._end_wait("buffers", buffer)
-            self._other_seconds = other_seconds
+        self._end_other()
+        if buffer and not self._forward_passes:
+            self._end_wait("buffers", buffer)
+        self._forward_passes += 1
         self._waited_for_gpu = False
         self.host.phase = "forward"
         self.set_after_model(False)
@@ -321,7 +310,7 @@ class Reporter:
         If that call has not reached the model, the forward phase continues. Otherwise the phase "other"
         starts, which lasts until the next forward pass.
         """
-        self.host.phase = "other" if self._other_seconds is None else "forward"
+        self.host.phase = "forward" if self._forward_passes else "other"
 
     def discard_forward(self) -> None:
         """Stop counting the current forward pass as training, because no backward pass follows it.
@@ -336,7 +325,7 @@ class Reporter:
         self.timer.end("other", move_forward_to_other)
         self._examples = 0
         self._size = 0
-        self._other_seconds = None
+        self._forward_passes = 0
         self.host.phase = "other"
 
     def end_forward(self) -> None:
@@ -346,7 +335,7 @@ class Reporter:
         self._collectives_after_forward = count_collectives()
         self._in_forward = False
         self._waited_after_forward = False
-        send_ready = self._sender(self._prepare_ready_message()) if self._communicates else None
+        send_ready = self._ready_sender() if self._communicates else None
         self._end("forward", send_ready)
         self.set_after_model(True)
 
@@ -362,7 +351,7 @@ class Reporter:
     def request_skip(self) -> bool:
         """Return whether to skip the backward pass that begins now.
 
-        Only a rank that is slow or had late data waits for the aggregator's answer.
+        Only a rank that is slow waits for the aggregator's answer.
         """
         self.end_forward()  # Lightning's manual optimization calls backward inside forward
         if self._collectives_after_forward in (None, count_collectives()):
@@ -372,14 +361,12 @@ class Reporter:
         self._communicates = self._waited_after_forward
 
         permitted = self.connection.poll_skip_permission(self.iteration, self.index)
-        ready = self._prepare_ready_message()
-        pace = self.connection.pace
-        should_ask = pace.slow or (pace.asks_if_late and self._has_recoverable_stall())
-        if permitted or not should_ask:
-            self.timer.end("waiting", self._sender(ready))
+        if permitted or not self.connection.pace.slow:
+            self.timer.end("waiting", self._ready_sender())
             return permitted
         self.timer.synchronize()
-        permitted = self.connection.ask(structs.replace(self._timed(ready), waits=True))
+        ready = Ready(self.iteration, self.index, self.timer.seconds["forward"], waits=True)
+        permitted = self.connection.ask(ready)
         self._waited_for_gpu = self.timer.device.type == "cuda" and not permitted
         self.timer.end("waiting")
         return permitted
@@ -433,7 +420,7 @@ class Reporter:
 
         self.index += 1
         self._size = 0
-        self._other_seconds = None
+        self._forward_passes = 0
         if not ddp:  # with DDP, one forward pass may serve two models
             self._examples = 0
         self._batch_examples = 0
@@ -465,14 +452,14 @@ class Reporter:
             self.timer.stretch(phase, self._injected_step, self._passes_per_iteration)
         self.timer.end(phase, then)
 
-    def _end_other(self) -> Callable[[], float]:
-        """End the time between backward and the next forward; return a function that gives its duration.
+    def _end_other(self) -> None:
+        """End the time between backward and the next forward.
 
         It counts as waiting if the rank synchronized with its GPU to ask the aggregator for a skip of its
         latest backward pass, and was refused. The GPU's queue was then empty, so its idle time says nothing
         about this rank's speed.
         """
-        return self.timer.end("waiting" if self._waited_for_gpu else "other")
+        self.timer.end("waiting" if self._waited_for_gpu else "other")
 
     def _end_wait(self, place: Literal["other", "buffers", "forward"], name: str) -> None:
         seconds = self.timer.seconds
@@ -484,37 +471,14 @@ class Reporter:
         self._wait_counts[place] += 1
         self._waited_after_forward = True
 
-    def _prepare_ready_message(self) -> Ready:
-        """Build the message that tells the aggregator that this rank is ready for its backward pass.
+    def _ready_sender(self) -> Callable[[], None]:
+        """Return a function that tells the aggregator that this rank is ready for its current backward pass.
 
-        Its times are added later, as the device may not have them yet.
+        It reads the forward time only when it is called, as the device may not have that yet.
         """
-        limit = self.connection.pace.late_seconds
-        has_stalled = limit is not None and self._other_seconds is not None and self._other_seconds() > limit
-        if has_stalled:
-            self._note_stall()
-        data_was_late = has_stalled and self._has_recoverable_stall()
-        return Ready(self.iteration, self.index, 0.0, size=self._size, data_was_late=data_was_late)
-
-    def _note_stall(self) -> None:
-        # Data that loads while the rank computes comes no sooner after a skip. A skip then only helps if
-        # the loader catches up, which shows in long gaps between its stalls.
-        prefetches = self.timer.device.type == "cuda" or multiprocessing.active_children()
-        is_rare = self._counted_iterations - self._last_stall > _ITERATIONS_BETWEEN_STALLS
-        if not prefetches or is_rare:
-            self._last_recoverable_stall = self._counted_iterations
-        self._last_stall = self._counted_iterations
-
-    def _has_recoverable_stall(self) -> bool:
-        return self._last_recoverable_stall == self._counted_iterations
-
-    def _timed(self, ready: Ready) -> Ready:
-        return structs.replace(
-            ready, other=self.timer.seconds["other"], forward=self.timer.seconds["forward"]
-        )
-
-    def _sender(self, ready: Ready) -> Callable[[], None]:
-        return lambda: self.connection.send(self._timed(ready))
+        iteration = self.iteration
+        index = self.index
+        return lambda: self.connection.send(Ready(iteration, index, self.timer.seconds["forward"]))
 
     def _send_done(
         self, done: Done, loss: Tensor | None, agreed_iteration: Tensor | None, counted: int

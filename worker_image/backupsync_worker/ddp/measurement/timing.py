@@ -6,7 +6,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 import torch
@@ -62,29 +61,22 @@ class PhaseTimer:
         self._began: Any = None
         """The start of the phase that is being timed: a clock time on a CPU, and on a GPU the last CUDA event
         that the device has reached. None before the first phase."""
-        self._recorded: Any = None
-        """The CUDA event that was recorded at the end of the latest phase, which the GPU may not have reached
-        yet; None before the first."""
         self._events: queue.Queue[_End | None] = queue.Queue()
         self._thread = threading.Thread(target=self._follow_device, name="backupsync-timer", daemon=True)
         if device.type == "cuda":
             self._thread.start()
 
-    def end(self, phase: Phase, then: Callable[[], None] | None = None) -> Callable[[], float]:
+    def end(self, phase: Phase, then: Callable[[], None] | None = None) -> None:
         """Count the time since the previous call as `phase`, and then call `then`.
 
-        On a GPU, the timer's thread does both once the GPU has finished the work queued so far. The returned
-        function gives this time without blocking, or 0 if the GPU has not finished that work yet.
+        On a GPU, the timer's thread does both once the GPU has finished the work queued so far.
         """
         phases: list[Phase] = [phase]
         if phase == "forward" and self.after_model:
             phases.append("after_model")
         if self._thread.is_alive():
-            event = self._record()
-            self._events.put(_End(event, phases, then))
-            before = self._recorded or event
-            self._recorded = event
-            return partial(_seconds_between, before, event)
+            self._events.put(_End(self._record(), phases, then))
+            return
         now = time.monotonic()
         seconds = now - (self._began or now)
         self._began = now
@@ -92,7 +84,6 @@ class PhaseTimer:
             self.seconds[name] += seconds
         if then is not None:
             then()
-        return lambda: seconds
 
     @contextmanager
     def also(self, phase: Phase, stream: Any) -> Iterator[None]:
@@ -162,10 +153,3 @@ class PhaseTimer:
             self._events.task_done()
         self._began = None
         self._events.task_done()
-
-
-def _seconds_between(start: Any, end: Any) -> float:
-    """Return the time between two CUDA events, or 0 if the device has not reached both."""
-    if end.query() and start.query():
-        return float(start.elapsed_time(end)) / 1000
-    return 0.0
