@@ -129,8 +129,8 @@ def test_after_a_lost_key_a_ddp_job_resumes_without_using_up_a_restart(
 
 @pytest.mark.needs_own_cluster
 @pytest.mark.usefixtures("key")
-@pytest.mark.allow_warnings("OperatorLockedOut", "Suspending", "Suspended", "Resumed")
-def test_suspending_and_resuming_repairs_a_job_that_is_not_known_to_resume(
+@pytest.mark.allow_warnings("OperatorLockedOut", "SuspendRefused")
+def test_a_job_that_is_not_known_to_resume_trains_on_without_the_key(
     ns: Namespace, operator: Operator
 ) -> None:
     job = training_job(ns, "undeclared", program={"resumes": None})
@@ -140,8 +140,7 @@ def test_suspending_and_resuming_repairs_a_job_that_is_not_known_to_resume(
     job.wait(lambda: job.holds("KeyMismatch", "OperatorLockedOut"))
     job.wait_for_more()
     job.patch(runPolicy={"suspend": True})
-    job.wait(lambda: job.holds("Suspended"))
-    job.patch(runPolicy={"suspend": False})
-    assert resumed_at(job, attempt=2) >= 10
-    assert not job.holds("KeyMismatch")
+    job.wait(lambda: job.has_event("SuspendRefused"))
+    job.wait_for_more()
+    assert job.state == "Running"
     job.delete()

@@ -227,9 +227,11 @@ STOPPED = groups.SUSPENDED.declare(
 SUSPEND_REFUSED = groups.SUSPENDED.declare(
     "SuspendRefused",
     "Suspension was requested, but training continues, because stopping would lose progress. Either the "
-    "checkpoint has failed, or the checkpoints would be deleted with the aggregator's pod.",
+    "checkpoint has failed, the checkpoints would be deleted with the pods, or the job is a DDP job without "
+    "`program.resumes`, whose script would start over.",
     remedy="Remove the cause in the message, such as a [full volume](../advanced/volume-size.md); the job is "
-    "then suspended within a minute. A job whose checkpoints are in an `emptyDir` can only be deleted.",
+    "then suspended within a minute. A job whose checkpoints are in an `emptyDir`, or whose script does not "
+    "resume, can only be deleted, or stopped with Ctrl-C. `backupsync resume NAME` withdraws the request.",
     also=[groups.EVENTS],
 )
 

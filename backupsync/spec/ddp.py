@@ -26,6 +26,16 @@ UNUSED_FIELDS: Final = tuple(path for paths in UNUSED_WITH_DDP.values() for path
 SECTIONS: Final = frozenset(to_snake(path.partition(".")[0]) for path in UNUSED_FIELDS)
 
 
+def why_not_suspended(*, on_cluster: bool) -> str:
+    """Return why a DDP job without `program.resumes` refuses to be suspended, with the remedies."""
+    stop = "delete it" if on_cluster else "press Ctrl-C"
+    return (
+        "spec.program.resumes is not set, so the script would start again from the beginning. To stop the "
+        f"job anyway, {stop}; to make the next one suspendable, let the script load its own checkpoint, and "
+        "set that field (--script-resumes)"
+    )
+
+
 class ScriptTrainingSpec(TrainingSpec):
     """The manifest's `training` if the script runs its own optimizer. The required fields are never used."""
 

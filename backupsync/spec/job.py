@@ -63,7 +63,8 @@ class RunPolicy(SpecModel):
     """Suspension, retries, deadlines and cleanup, as in a `batch/v1` Job."""
 
     suspend: bool = False
-    """Stops all workers while true. When set back to false, training resumes from the checkpoint."""
+    """Stops all workers while true. When set back to false, training resumes from the checkpoint. A job
+    that would lose its progress refuses, such as a DDP job without `program.resumes`."""
     suspend_grace_seconds: float = Field(default=60.0, gt=0)
     """Seconds that a suspension waits for the current iteration, or for an aggregator that does not answer.
     A checkpoint that is being written gets up to an hour more. The workers of a DDP job have this long to

@@ -108,6 +108,8 @@ class Job(CamelCase, frozen=True, kw_only=True):
     """The parameter server shards. Empty unless `aggregation.shards` is Auto or above 1."""
     ddp: bool = False
     """Whether this is a DDP job (`program.ddp`)."""
+    resumes: bool = False
+    """Whether a DDP job's script continues from its own checkpoint (`program.resumes`)."""
     retired: bool = False
     """Whether the job is of a kind that is no longer supported. It can be read and deleted, but not resumed
     or changed."""
@@ -170,6 +172,7 @@ def parse_job(document: dict[str, Any]) -> Job:
         "generation": meta.get("generation", 0),
         "aggregation": spec.get("aggregation") or {},
         "ddp": bool((spec.get("program") or {}).get("ddp")),
+        "resumes": bool(value_at(spec, "program", "resumes")),
         "retired": is_retired(document),
         "checkpointPath": (spec.get("checkpoint") or {}).get("path") or "",
         "suspend": bool((spec.get("runPolicy") or {}).get("suspend", False)),

@@ -17,12 +17,6 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
 from backupsync.lifecycle.types import DefaultShards, JobStatus
 from backupsync.lifecycle.types.status import Halt
 
-SUSPEND_REFUSED: Final = (
-    "spec.runPolicy.suspend is true, but training continues, because suspending would delete the "
-    "checkpoints with the aggregator's pod. To stop the job, delete it; to make the next one suspendable, "
-    "keep its checkpoints on a volume (spec.checkpoint.storage) instead of an emptyDir"
-)
-
 
 def requested_suspension(draft: PlanBuilder) -> Halt:
     """Return "Stopped" after Ctrl-C, "Suspended" if the spec or a queue suspends the job, or else ""."""
@@ -34,12 +28,11 @@ def requested_suspension(draft: PlanBuilder) -> Halt:
 def queued(draft: PlanBuilder) -> bool:
     """Whether the job should be suspended because its Kueue queue holds it back, and not by its spec.
 
-    It is false for a running job that would lose its progress for lack of durable checkpoints, until the
-    queue evicts it.
+    It is false for a running job that would lose its progress, until the queue evicts it.
     """
     held = bool(draft.observed.held) and not draft.spec.run_policy.suspend
     suspending = draft.status.phase == "Suspended" or draft.status.halting_since is not None
-    return held and (draft.observed.evicted or suspending or can_restart(draft))
+    return held and (draft.observed.evicted or suspending or draft.kind.suspension.allowed(draft))
 
 
 def suspend_if_requested(draft: PlanBuilder) -> bool:
@@ -98,9 +91,8 @@ def why_refused(draft: PlanBuilder) -> str:
             f"the job keeps its state and trains on, because the {problem}. It stops as soon as a checkpoint "
             f"succeeds; to stop without one, {discard}"
         )
-    if losing := draft.observed.checkpoint_loss_cause:
-        return f"spec.runPolicy.suspend is true, but training continues: {losing}"
-    return SUSPEND_REFUSED
+    why = draft.observed.checkpoint_loss_cause or draft.kind.suspension.refusal(draft)
+    return f"spec.runPolicy.suspend is true, but training continues: {why}"
 
 
 def resume(draft: PlanBuilder) -> None:
@@ -261,9 +253,18 @@ def _stay_suspended(draft: PlanBuilder) -> None:
         remove_exited(draft, "a suspended job keeps no pods")
 
 
+def _describe_refusal(_: PlanBuilder) -> str:
+    return (
+        "suspending would delete the checkpoints with the aggregator's pod. To stop the job, delete it; to "
+        "make the next one suspendable, keep its checkpoints on a volume (spec.checkpoint.storage) instead "
+        "of an emptyDir"
+    )
+
+
 AGGREGATOR_SAVES: Final = SuspensionSteps(
     _announce_checkpoint,
     _wait_for_aggregator,
     "waiting for the aggregator's checkpoint before suspending the job",
     can_restart,
+    _describe_refusal,
 )

@@ -515,6 +515,8 @@ class SuspensionSteps(NamedTuple):
     allowed: Callable[[PlanBuilder], bool]
     """Returns whether the job may be suspended, which it may not if it could not resume. The answer is
     ignored if the user stops the job or a queue evicts it."""
+    refusal: Callable[[PlanBuilder], str]
+    """Returns why the job's spec does not allow that, with the remedy."""
 
 
 @dataclass(frozen=True, kw_only=True)

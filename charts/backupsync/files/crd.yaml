@@ -2510,7 +2510,8 @@ spec:
                   suspend:
                     description: >-
                       Stops all workers while true. When set back to false, training resumes from the
-                      checkpoint.
+                      checkpoint. A job that would lose its progress refuses, such as a DDP job without
+                      `program.resumes`.
                     type: boolean
                     default: false
                   suspendGraceSeconds:

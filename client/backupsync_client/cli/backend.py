@@ -8,6 +8,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 from rich.console import RenderableType
 
+from backupsync import reasons
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import Role
 from backupsync.report.advisor_inputs import TraceStats
@@ -147,11 +148,14 @@ def metrics_result(targets: list[dict[str, Any]]) -> CommandResult:
     return CommandResult(text=text, data=targets)
 
 
-def describe_suspension(job: str, flags: str, *, before: bool, wanted: bool) -> str:
+def describe_suspension(job: str, flags: str, *, before: bool, wanted: bool, refusal: str) -> str:
     """Return the message for a change of `spec.runPolicy.suspend` from `before` to `wanted`.
 
-    `flags` are the options with which the suggested `backupsync resume` command finds the job.
+    `flags` are the options with which the suggested `backupsync resume` command finds the job. `refusal`
+    says why the job is expected to train on, if it is.
     """
+    if wanted and refusal:
+        return f"refuses to be suspended once it has trained ({reasons.SUSPEND_REFUSED}): {refusal}"
     if wanted:
         return f"is being suspended; resume it with `backupsync resume {job} {flags}`"
     return "resuming" if before else "is not suspended, so there is nothing to resume"

@@ -16,6 +16,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats
+from backupsync.spec.ddp import why_not_suspended
 from backupsync.spec.store_urls import is_store_url
 from backupsync.trace import read_trace
 from backupsync_client.cli.backend import (
@@ -176,7 +177,10 @@ class ClusterBackend(Struct, frozen=True):
         with self.client(announce=True) as client:
             before = client.get(job).suspend
             changed = client.suspend(job) if wanted else client.resume(job)
-        return _changed(changed, describe_suspension(job, self.flags, before=before, wanted=wanted))
+        loses_work = changed.ddp and not changed.resumes and changed.state == "Running"
+        refusal = why_not_suspended(on_cluster=True) if loses_work else ""
+        message = describe_suspension(job, self.flags, before=before, wanted=wanted, refusal=refusal)
+        return _changed(changed, message)
 
     def delete(
         self, job: str, *, checkpoints: bool, all_runs: bool, wait: bool, timeout: float | None

@@ -19,6 +19,7 @@ from backupsync.lifecycle.state.straggler_status import applied_rule
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats
 from backupsync.spec import BackupSyncJob
+from backupsync.spec.ddp import why_not_suspended
 from backupsync.spec.defaults import defaults_of
 from backupsync.spec.store_urls import is_store_url
 from backupsync.spec.validation import remedy_of
@@ -40,6 +41,7 @@ from backupsync_client.job_details import JobDetails
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.aggregator_client import read_port
 from backupsync_client.local.events import read_events
+from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import read_details
 from backupsync_client.local.progress.reporters import event_line
 from backupsync_client.local.progress.status import render_status
@@ -348,7 +350,10 @@ class LocalBackend(Struct, frozen=True):
         directory = self.job(job)
         before = directory.read_job().spec.run_policy.suspend
         changed = edit_spec(directory, "runPolicy", {"suspend": wanted})
-        return _changed(changed, describe_suspension(job, self.flags, before=before, wanted=wanted))
+        loses_work = not kind_of(changed.spec).can_resume and directory.read_status().phase == "Running"
+        refusal = why_not_suspended(on_cluster=False) if loses_work else ""
+        message = describe_suspension(job, self.flags, before=before, wanted=wanted, refusal=refusal)
+        return _changed(changed, message)
 
     def delete(
         self,
@@ -398,7 +403,8 @@ def edit_spec(directory: JobDirectory, section: str, values: dict[str, Any]) -> 
             problems = "; ".join(remedy_of(detail["msg"]) for detail in error.errors())
             given = ", ".join(f"{field} = {value}" for field, value in values.items())
             raise BackupSyncError(f"job {name}: spec.{section}: {given}: {problems}") from error
-        directory.write_job(validate_update(before, job), exclude_unset=True)
+        is_suspended = directory.read_status().phase == "Suspended"
+        directory.write_job(validate_update(before, job, is_suspended=is_suspended), exclude_unset=True)
     return job
 
 

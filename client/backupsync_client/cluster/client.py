@@ -422,7 +422,11 @@ class Client:
         return self._patch(name, {"spec": {"aggregation": changed}})
 
     def suspend(self, name: str) -> Job:
-        """Ask the job `name` to write a checkpoint and stop its pods, and return the updated job."""
+        """Ask the job `name` to write a checkpoint and stop its pods, and return the updated job.
+
+        A job that would lose its progress trains on, such as a DDP job without `program.resumes`. Its
+        condition Suspended then has the reason SuspendRefused, and `wait(name, "suspended")` raises Ended.
+        """
         return self._patch(name, {"spec": {"runPolicy": {"suspend": True}}})
 
     def resume(self, name: str) -> Job:

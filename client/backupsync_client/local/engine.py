@@ -268,7 +268,8 @@ class Engine:
             return
         self._signature = signature
         try:
-            job = validate_update(self._job, self._directory.read_job())
+            is_suspended = self._status.phase == "Suspended"
+            job = validate_update(self._job, self._directory.read_job(), is_suspended=is_suspended)
             require_capacity(job.spec, self._settings.virtual_processes)
         except BackupSyncError as error:
             message = f"the change to the job's spec was rejected and the job continues as before: {error}"

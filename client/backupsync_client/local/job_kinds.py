@@ -123,9 +123,10 @@ class _DdpJob(JobKind):
         total = after.aggregation.total
         size = self.spec.aggregation.total
         if total != size:
+            how = "suspend or stop the job first" if self.can_resume else "stop the job and start over"
             raise BackupSyncError(
                 f"spec.aggregation: workers + backupWorkers = {total}: {FIXED_SIZE}; keep the sum at {size}, "
-                "or suspend or stop the job first"
+                f"or {how}"
             )
 
     def reason_to_discard(self, status: JobStatus) -> str:

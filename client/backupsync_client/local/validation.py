@@ -49,10 +49,10 @@ def changes(before: BackupSyncJob, after: BackupSyncJob) -> str:
     return _describe_changes(_spec_of(before), _spec_of(after))
 
 
-def validate_update(before: BackupSyncJob, after: BackupSyncJob) -> BackupSyncJob:
+def validate_update(before: BackupSyncJob, after: BackupSyncJob, *, is_suspended: bool) -> BackupSyncJob:
     """Return the edited manifest `after` if a running job can apply all its changes from `before`.
 
-    Raises BackupSyncError if it cannot.
+    `is_suspended` says whether the job has that phase. Raises BackupSyncError if it cannot.
     """
     old = _spec_of(before)
     new = _spec_of(after)
@@ -67,8 +67,10 @@ def validate_update(before: BackupSyncJob, after: BackupSyncJob) -> BackupSyncJo
             "checkpoint.everyIterations can change while a job runs; stop the job, edit its manifest and "
             "start it again"
         )
-    if not before.spec.run_policy.suspend:
-        kind_of(before.spec).check_scaling(after.spec)
+    kind = kind_of(before.spec)
+    # A job that cannot resume may refuse its suspension, and train on.
+    if not (before.spec.run_policy.suspend and (is_suspended or kind.can_resume)):
+        kind.check_scaling(after.spec)
     return after
 
 

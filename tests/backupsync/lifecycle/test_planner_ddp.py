@@ -257,16 +257,82 @@ def test_a_pending_backup_worker_counts_against_the_deadline():
 def test_a_suspension_says_what_it_loses_and_allows_another_size(pods, resumes, loss):
     world = new_job(pods=pods, resumes=resumes).up()
     world.policy["suspend"] = True
+    world.evicted = not resumes  # such a job refuses its user, but not its queue
     world.reconcile()
     world.reap()
     assert "tell the aggregator: complete the trace" in " ".join(world.reconcile().explanation)
     world.settle()
     assert loss in message(world, "Suspending")
     assert (world.status.phase, world.alive()) == ("Suspended", [])
+    world.evicted = False
     world.policy["suspend"], world.aggregation["workers"] = False, 3
     world.settle()
     assert (attempts(world), world.status.group.restarts) == ([2, 2, 2, 2], 0)
     assert world.announced().count("Resumed") == 1
+
+
+def refusing_job(*, pods=True) -> World:
+    world = new_job(pods=pods).up()
+    world.policy["suspend"] = True
+    world.settle()
+    return world
+
+
+@BACKENDS
+def test_a_suspension_that_would_discard_the_scripts_work_is_refused(pods):
+    world = refusing_job(pods=pods)
+    assert (world.status.phase, attempts(world)) == ("Running", [1, 1, 1])
+    assert world.condition("Suspended").reason == "SuspendRefused"
+    remedy = "delete it" if pods else "Ctrl-C"
+    assert mentions(message(world, "SuspendRefused"), "spec.program.resumes", remedy, "--script-resumes")
+    assert world.announced().count("SuspendRefused") == 1
+    world.policy["suspend"] = False
+    world.settle()
+    assert (world.condition("Suspended").reason, attempts(world)) == ("Active", [1, 1, 1])
+
+
+@BACKENDS
+def test_a_job_that_has_refused_its_suspension_succeeds_or_fails_as_usual(pods):
+    world = refusing_job(pods=pods)
+    for rank in range(3):
+        world.exit(world.worker(rank), 0)
+    assert outcome(world)[0] == "Completed"
+    world = refusing_job(pods=pods)
+    raises(world, 1, "ValueError", 1.0)
+    assert outcome(world)[0] == "ScriptFailed"
+    assert world.condition("Suspended").reason == "Finished"
+
+
+def test_a_job_that_has_refused_its_suspension_replaces_a_lost_aggregator():
+    world = refusing_job()
+    world.vanish(world.epoch)
+    world.settle()
+    assert (world.epoch.attempt, attempts(world)) == (2, [1, 1, 1])
+    assert world.condition("Suspended").reason == "SuspendRefused"
+
+
+@pytest.mark.parametrize("cause", ["stop_requested", "evicted"])
+def test_ctrl_c_and_a_preemption_stop_a_job_that_has_refused_its_suspension(cause):
+    world = refusing_job(pods=cause == "evicted")
+    setattr(world, cause, True)
+    world.settle()
+    assert (world.status.phase, world.alive()) == ("Suspended", [])
+
+
+@pytest.mark.parametrize("was_preempted", [False, True])
+def test_a_job_that_has_not_trained_since_its_start_is_suspended(was_preempted):
+    world = new_job()
+    if was_preempted:
+        world.up()
+        world.held, world.evicted = "preempted", True
+        world.settle()
+        world.held, world.evicted = "", False
+    world.reconcile()
+    assert attempts(world)
+    world.policy["suspend"] = True
+    world.reconcile()
+    world.settle()
+    assert (world.status.phase, world.events("SuspendRefused")) == ("Suspended", [])
 
 
 def test_a_failed_local_job_can_be_run_again():

@@ -168,20 +168,23 @@ def fail_checkpoints(world):
     world.aggregator.reason = "CheckpointFailed"
 
 
-@pytest.mark.parametrize(
-    ("kind", "resumes", "prepare", "cause"),
-    [
-        ("plain", True, fail_checkpoints, "could not be written"),
-        ("ddp", False, lambda _: None, "spec.program.resumes"),
-    ],
-)
-def test_a_job_that_may_not_resume_is_left_to_the_user_to_suspend(kind, resumes, prepare, cause):
-    world = training(kind, resumes=resumes, suspendGraceSeconds=3600)
-    prepare(world)
+def test_a_ddp_job_that_does_not_resume_keeps_its_pods_even_if_it_is_suspended():
+    world = training("ddp", resumes=False)
+    world.restart_operator("new")
+    world.run()
+    assert mentions(world.mismatch().message, "spec.program.resumes", "get-files", "create the job again")
+    world.policy["suspend"] = True
+    world.run(6)
+    assert (started_or_stopped(world), world.condition("Suspended").reason) == ([], "SuspendRefused")
+
+
+def test_a_job_that_may_not_resume_is_left_to_the_user_to_suspend():
+    world = training("plain", suspendGraceSeconds=3600)
+    fail_checkpoints(world)
     world.restart_operator("new")
     world.run()
     assert started_or_stopped(world) == []
-    assert mentions(world.mismatch().message, cause, "suspend and resume")
+    assert mentions(world.mismatch().message, "could not be written", "suspend and resume")
 
     world.policy["suspend"] = True
     world.run(6)

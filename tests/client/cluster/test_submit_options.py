@@ -407,3 +407,11 @@ def test_a_deleted_job_is_resumed_from_the_claims_in_its_object_store(fake, tmp_
     Path("run/claims/epoch-00000002.json").write_text(json.dumps({"epoch": 2, "owner": owner}))
     assert submit(options, "job.yaml").exit_code == 0
     assert fake.objects[JOB]["spec"]["checkpoint"]["resumeFrom"] == "first"
+
+
+@pytest.mark.parametrize(("options", "refuses"), [("", True), ("--script-resumes", False)])
+def test_suspend_says_at_once_that_a_script_that_does_not_resume_trains_on(fake, options, refuses):
+    earlier_job(fake, options, "Running")
+    printed = " ".join(CliRunner().invoke(app, ["suspend", "train", "--cluster"]).stdout.split())
+    assert mentions(printed, "SuspendRefused", "delete it", "--script-resumes") == refuses
+    assert ("is being suspended" in printed) != refuses

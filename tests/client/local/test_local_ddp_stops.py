@@ -45,6 +45,17 @@ while not os.path.exists("enough"):
     time.sleep(0.01)
 assert has_trained, "the export fails once"
 """
+TRAINS_UNTIL_TOLD = """
+import os, time, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+enough = torch.zeros(1)
+while not enough:
+    model(torch.ones(1)).backward()
+    dist.all_reduce(enough.fill_(os.path.exists("enough")))
+    time.sleep(0.01)
+"""
 KEEPS_A_CACHE = """
 import multiprocessing, os, signal, sys, time, torch, torch.distributed as dist
 from multiprocessing import shared_memory
@@ -418,3 +429,15 @@ def test_the_other_workers_log_nothing_about_the_store_when_worker_0_fails(job):
     source = "import os, time; time.sleep(3 if os.environ['RANK'] == '0' else 300); raise ValueError"
     assert start(job, source, resumes=False).finish() == 1
     assert "TCPStore" not in job.home.worker_log(1, 1, 0).read_text()
+
+
+def test_a_script_that_does_not_resume_refuses_its_suspension_and_finishes(job):
+    start(job, TRAINS_UNTIL_TOLD, resumes=False).wait(lambda: job.iteration > 0)
+    suspended = job.call("suspend", job.name, "--local")
+    assert mentions(" ".join(suspended.stdout.split()), "SuspendRefused", "Ctrl-C", "--script-resumes")
+    job.wait(lambda: job.status.suspend_refused)
+    scaled = job.call("scale", job.name, "--local", "--workers", "3")
+    assert "keep the sum at 2" in " ".join(scaled.stderr.split())
+    (job.directory / "enough").touch()
+    assert job.finish() == 0, job.explain()
+    assert (job.status.phase, job.status.ranks[0].attempts) == ("Succeeded", 1)

@@ -9,12 +9,14 @@ from backupsync.lifecycle.job.completion import POD_DRAIN_SECONDS, clean_up
 from backupsync.lifecycle.job.conditions import forward_warnings
 from backupsync.lifecycle.job.suspension import end_suspension, finish_suspending, request_suspension
 from backupsync.lifecycle.kinds.ddp.failed_saves import STEPS_MAY_BE_LOST, report_overdue_save
+from backupsync.lifecycle.roles.aggregator import can_restart
 from backupsync.lifecycle.roles.aggregator_desired_state import report_outcome, send_desired
 from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
-from backupsync.lifecycle.roles.ddp.workers import update_group
+from backupsync.lifecycle.roles.ddp.workers import has_trained, update_group
 from backupsync.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
 from backupsync.lifecycle.types import Stop
 from backupsync.lifecycle.types.actions import DRAIN_SECONDS
+from backupsync.spec.ddp import why_not_suspended
 
 
 def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:
@@ -146,11 +148,20 @@ def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
     return keeps_progress, loss
 
 
+def _may_suspend(draft: PlanBuilder) -> bool:
+    """Whether a DDP job could resume after a suspension, or has trained nothing that it would lose."""
+    if draft.spec.program.resumes:
+        return can_restart(draft)
+    return not has_trained(draft)
+
+
 SUSPENSION: Final = SuspensionSteps(
-    _announce_suspension, _wait_for_workers, "waiting for the workers to exit", allowed=lambda _: True
+    _announce_suspension,
+    _wait_for_workers,
+    "waiting for the workers to exit",
+    _may_suspend,
+    lambda draft: why_not_suspended(on_cluster=draft.observed.uses_pods),
 )
-"""The steps that suspend a DDP job. The suspension is never refused, even if it loses progress; an event says
-what is lost."""
 
 
 def resume(draft: PlanBuilder) -> None:
