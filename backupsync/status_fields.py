@@ -12,6 +12,7 @@ from msgspec import Struct, defstruct, field, structs
 
 from backupsync.best_and_mean_metrics import Best
 from backupsync.gradient_noise import NoiseScale
+from backupsync.untrained import Untrained
 from backupsync.waiting.time_shares import time_shares
 from backupsync.waiting.totals import TimeBreakdown
 
@@ -76,6 +77,8 @@ class TrainingMetrics(Struct, frozen=True, kw_only=True):
     saved_seconds: float | None = None
     """In a DDP job, the estimated time saved over plain DDP. Without backup workers, what one would have
     saved."""
+    untrained: Untrained | None = None
+    """In a DDP job that has trained, how many examples were in the backward passes that it has skipped."""
     time_breakdown: TimeBreakdown | None = None
     """How much of the training time the ranks have spent waiting, for which ranks, and why."""
     hang: Hang | None = None

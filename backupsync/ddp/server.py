@@ -539,6 +539,7 @@ class RankServer:
         balanced_examples = sum(done.examples for done in passes if done.balanced_size)
         balanced_size = sum(rank_work.passes[-1].done.balanced_size for rank_work in work) / len(work)
         can_balance = reports[-1].can_balance
+        skipped_examples = sum(done.examples for done in passes if done.skipped)
         return Gradient(
             at=now,
             iteration=self.iteration,
@@ -555,6 +556,7 @@ class RankServer:
             can_balance=UNSET if can_balance is None else can_balance,
             passes=len(passes),
             skipped=len(passes) - len(computed),
+            skipped_examples=skipped_examples if all(done.is_counted for done in passes) else UNSET,
             loss=_loss(work),
             arrival_seconds=slowest.full_seconds,
             busy_seconds=slowest.full_seconds,

@@ -73,6 +73,7 @@ class _Aggregator:
     ) -> None:
         self.totals = SkipTotals()
         self._shown: set[tuple[str, tuple[int, ...] | bool]] = set()
+        self._skip_policy = settings.skip_policy
         self._router = router
         self._trace = trace
         self._started = time.monotonic()
@@ -181,7 +182,7 @@ class _Aggregator:
     def summary(self, backups: int) -> list[str]:
         if self._server.ignores_training:
             return []
-        warnings = [f"warning: {warning.message}" for warning in self.totals.warnings()]
+        warnings = [f"warning: {warning.message}" for warning in self.totals.warnings(self._skip_policy)]
         return [*self.totals.summary(backups, uses_ddp=self._server.uses_ddp), *warnings]
 
 

@@ -5,6 +5,7 @@ from typing import Final
 from backupsync.formatting import format_count, format_duration, percent
 from backupsync.reasons import Remark
 from backupsync.run_warnings import RunContext, RunCounters, warnings_for
+from backupsync.spec import SkipPolicy
 
 _MIN_SAVING: Final = 0.01
 """The smallest fraction of the training time that is reported as saved by skipping backward passes. Less is
@@ -17,9 +18,9 @@ class SkipTotals(RunCounters):
     def summary(self, backups: int, *, uses_ddp: bool = True) -> list[str]:
         """Return the lines to print at the end of a DDP job that has `backups` backup workers.
 
-        They say where the time went, how many backward passes each worker skipped, and what that saved. The
-        saving is left out if the workers have their own batch sizes, which are listed instead, or if the
-        script did not use DistributedDataParallel (`uses_ddp`).
+        They say where the time went, how many backward passes each worker skipped, how many examples those
+        had, and what that saved. The saving is left out if the workers have their own batch sizes, which are
+        listed instead, or if the script did not use DistributedDataParallel (`uses_ddp`).
         """
         if not self.updates:
             return ["no iteration was recorded"]
@@ -32,6 +33,7 @@ class SkipTotals(RunCounters):
                 passes = format_count(outcomes.passes, "backward pass", "backward passes")
                 share = percent(outcomes.skipped_ratio)
                 lines.append(f"worker {worker} skipped {outcomes.skipped:,} of {passes} ({share})")
+        lines.append(self.untrained().describe())
         sizes = [str(outcomes.batch_size) for _, outcomes in workers if outcomes.batch_size]
         if sizes:
             lines.append(f"the workers' batch sizes at the end: {', '.join(sizes)}")
@@ -40,9 +42,9 @@ class SkipTotals(RunCounters):
             lines.append(describe_saving(saved, self.ddp_seconds, backups, self.work_left_out(backups)))
         return lines
 
-    def warnings(self) -> list[Remark]:
+    def warnings(self, policy: SkipPolicy) -> list[Remark]:
         """Return the warnings about the finished job, including those that its trace lines have recorded."""
-        return list(warnings_for(self, RunContext(ddp=True, over=True)))
+        return list(warnings_for(self, RunContext(ddp=True, over=True, skip_policy=policy)))
 
 
 def describe_saving(saved: float, seconds: float, backups: int, left_out: float) -> str:

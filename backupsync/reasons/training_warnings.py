@@ -84,9 +84,10 @@ BATCH_OF_ALL_DATA = groups.TRAINING_WARNINGS.declare(
 )
 MOST_PASSES_SKIPPED = groups.TRAINING_WARNINGS.declare(
     "MostPassesSkipped",
-    "These workers of a DDP job skipped more than half of their backward passes. No other worker computes a "
-    "skipped mini-batch, so its examples are missing from that epoch. If each worker always reads the same "
-    "part of the data, or the job has only one epoch, the model never learns from them.",
+    "Under `skipPolicy: IterationTime`, these workers of a DDP job skipped more than half of their backward "
+    "passes. No other worker computes a skipped mini-batch, so its examples are missing from that epoch. If "
+    "each worker always reads the same part of the data, or the job has only one epoch, the model never "
+    "learns from them.",
     remedy="Reshuffle the data across workers in every epoch, as `DistributedSampler.set_epoch()` does, or "
     "replace the slow machine. With `backupWorkers: 0` nothing is skipped.",
 )

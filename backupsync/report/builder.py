@@ -257,6 +257,7 @@ def _for_ddp(report: Report, counters: RunCounters) -> Report:
             seconds=counters.ddp_seconds,
             saved_seconds=counters.saving(report.final_backups),
             work_left_out=counters.work_left_out(report.final_backups),
+            untrained=counters.untrained(),
         ),
         workers=[
             structs.replace(worker, passes=ranks[worker.rank].passes, skipped=ranks[worker.rank].skipped)

@@ -15,6 +15,7 @@ from backupsync.bounded_reading import MAX_STORED_BYTES, read_bounded
 from backupsync.errors import BackupSyncError
 from backupsync.gradient_noise import NoiseScale
 from backupsync.reasons import Remark
+from backupsync.untrained import Untrained
 from backupsync.waiting.totals import TimeBreakdown
 
 REPORT_VERSION = 1
@@ -80,6 +81,8 @@ class DdpReport(Struct, frozen=True, kw_only=True):
     work_left_out: float = 0.0
     """The share of the forward and backward time that belongs to the skipped mini-batches, on machines of
     equal speed; in a job without backup workers, the share that one would have left out."""
+    untrained: Untrained | None = None
+    """How many examples were in the skipped backward passes; None in a report of an earlier version."""
 
 
 class RedistributionReport(Struct, frozen=True, kw_only=True):

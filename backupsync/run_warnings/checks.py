@@ -12,7 +12,7 @@ from backupsync.run_warnings.bottleneck import find_bottleneck
 from backupsync.run_warnings.counters import RunCounters
 from backupsync.run_warnings.evaluation_errors import remedy_for
 from backupsync.spec import suggestions
-from backupsync.spec.aggregation import DroppedBatches, Mode
+from backupsync.spec.aggregation import DroppedBatches, Mode, SkipPolicy
 
 SUMMED_UP: Final = reasons.TRACE_SUMMED_UP
 """The reason of the notice that the trace has reached its size limit, and its older part was summarized.
@@ -84,6 +84,7 @@ class RunContext(Struct, frozen=True, kw_only=True):
     saves_every_seconds: float | None = None
     synchronous: bool = True
     ddp: bool = False
+    skip_policy: SkipPolicy | None = None
     could_wait: bool = False
     """Whether the job allows `adaptiveWait`, and has left it unset."""
     allows_shards: bool = True
@@ -117,6 +118,7 @@ class RunContext(Struct, frozen=True, kw_only=True):
             saves_every_seconds=spec.get("checkpoint", {}).get("everySeconds"),
             synchronous=aggregation.get("mode") != Mode.ASYNC,
             ddp=bool(spec.get("program", {}).get("ddp")),
+            skip_policy=aggregation.get("skipPolicy"),
             **progress,
         )
 
@@ -261,7 +263,12 @@ def never_accepted(counters: RunCounters, context: RunContext) -> Iterator[Remar
 
 
 def mostly_skipped(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Warn about DDP workers that skipped most backward passes, so that most of their data is unused."""
+    """Warn about DDP workers that skipped most backward passes, so that most of their data is unused.
+
+    Only IterationTime needs this, because it also skips for a rank whose data is no random part of all data.
+    """
+    if context.skip_policy != SkipPolicy.ITERATION_TIME:
+        return
     min_iterations = _MIN_DDP_ITERATIONS if context.over else _MIN_DDP_ITERATIONS_RUNNING
     skipping = {
         rank: outcomes

@@ -29,6 +29,7 @@ from backupsync.trace import (
     Unsaved,
     Waiting,
 )
+from backupsync.untrained import Untrained
 from backupsync.waiting.balancing_advice import RecentSteps, server_option
 from backupsync.waiting.common_delays import JobFacts, with_common_delays
 from backupsync.waiting.totals import TimeBreakdown, WaitingTotals
@@ -186,6 +187,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     possible_work_seconds: float = 0.0
     """In a DDP job, the forward and backward time of the mini-batches that one backup worker would have
     skipped, in the iterations that had no backup worker."""
+    counted_passes: int = 0
+    """In a DDP job, the backward passes whose number of examples is known."""
+    counted_examples: int = 0
+    skipped_examples: int = 0
 
     def breakdown(
         self,
@@ -253,6 +258,14 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         """The fraction of all workers' backward passes that were skipped."""
         passes = sum(outcomes.passes for outcomes in self.ranks.values())
         return sum(outcomes.skipped for outcomes in self.ranks.values()) / passes if passes else 0.0
+
+    def untrained(self) -> Untrained:
+        """Return the examples that a DDP job has skipped or, unless all were counted, the mini-batches."""
+        passes = sum(outcomes.passes for outcomes in self.ranks.values())
+        if self.counted_passes == passes:
+            return Untrained(count=self.skipped_examples, total=self.counted_examples)
+        skipped = sum(outcomes.skipped for outcomes in self.ranks.values())
+        return Untrained(count=skipped, total=passes, unit="mini-batches")
 
     @property
     def accepted(self) -> int:
@@ -356,6 +369,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         self.steps.add_gradient(line)
         outcomes.passes += line.passes or 0
         outcomes.skipped += line.skipped or 0
+        self._count_examples(line)
         if line.outcome == "accepted":
             outcomes.accepted += 1
             self.missing_batches += 1 - (line.share or 1)
@@ -381,6 +395,14 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             outcomes.not_finite += 1
         else:
             outcomes.refused += 1
+
+    def _count_examples(self, line: Gradient) -> None:
+        if line.skipped_examples is msgspec.UNSET:
+            return
+        trained = line.examples if line.outcome == "accepted" else 0
+        self.counted_passes += line.passes or 0
+        self.counted_examples += trained + line.skipped_examples
+        self.skipped_examples += line.skipped_examples
 
     def _iteration(self, line: Iteration) -> None:
         self.updates += 1

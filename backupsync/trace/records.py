@@ -173,6 +173,9 @@ class Gradient(_Line, tag="gradient", frozen=True, kw_only=True):
     skipped: int | UnsetType = UNSET
     """In a DDP job, how many backward passes the worker skipped in this iteration because it was late. If it
     skipped all, the outcome is dropped. This line's times include an estimate for the skipped passes."""
+    skipped_examples: int | UnsetType = UNSET
+    """In a DDP job, the examples in the worker's skipped backward passes. It is omitted if the model's input
+    does not show the number of examples."""
     can_balance: bool | UnsetType = UNSET
     """In a DDP job, whether the training `DataLoader` is one that `backupsync.ddp.balance` accepts, which
     gives slower ranks smaller batches."""

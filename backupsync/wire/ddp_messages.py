@@ -106,6 +106,9 @@ class Done(Message, tag="done", frozen=True, kw_only=True):
     run_queue: Seconds = 0.0
     throttled: Seconds = 0.0
     examples: Index = 0
+    is_counted: bool = False
+    """Whether `examples` can be trusted as the number of examples. Otherwise it is only the first dimension
+    of the model's input, which may also be a length."""
     loss: float | None = None
     device: Short = "cpu"
     index: Index = 0

@@ -136,6 +136,8 @@ def _about_the_job(
 ) -> Iterator[str]:
     job = details.job
     yield from job_time_lines(job.job_time, breakdown, job.straggler_rule, omit=stated)
+    if job.progress and job.progress.untrained:
+        yield job.progress.untrained.describe()
     for condition in conditions:
         message = f": {condition.message}" if condition.message else ""
         name = f"{condition.type}={condition.status} ({condition.reason})"

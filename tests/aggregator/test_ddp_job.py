@@ -10,6 +10,7 @@ from backupsync.control_api import JobOutcome, LiveSettings
 from backupsync.report import from_trace
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Summary, read_trace
+from backupsync.untrained import Untrained
 from backupsync.wire import ddp_messages as wire
 from backupsync.wire.auth import worker_proof
 from backupsync.wire.frames import decode, encode
@@ -69,11 +70,8 @@ def train(aggregator, ranks, iterations):
         for number, rank in enumerate(ranks):
             forward, skipped = (0.3, iteration >= 2) if number == 2 else (0.1, False)
             backward = 0.0 if skipped else 2 * forward
-            rank.send(
-                wire.Done(
-                    iteration=iteration, skipped=skipped, forward=forward, backward=backward, examples=4
-                )
-            )
+            times = {"forward": forward, "backward": backward}
+            rank.send(wire.Done(iteration=iteration, skipped=skipped, examples=4, is_counted=True, **times))
     return aggregator.until_status(lambda status: status.iteration == before + iterations, "the iterations")
 
 
@@ -98,8 +96,8 @@ def test_a_job_is_shown_and_traced_until_the_backend_sends_its_outcome(serve, co
     status = aggregator.until_status(lambda status: status.phase == "Succeeded", "the end")
     report = from_trace(read_trace(tmp_path / "trace.jsonl"))
     assert (report.outcome, report.iterations) == ("Succeeded", 20)
-    assert [remark.reason for remark in status.remarks] == [reasons.MOST_PASSES_SKIPPED]
-    assert report.remarks == list(status.remarks)
+    assert report.remarks == list(status.remarks) == []
+    assert report.ddp.untrained == status.untrained == Untrained(count=18 * 4, total=60 * 4)
     assert aggregator.stop() == 0
 
 
@@ -184,6 +182,7 @@ def test_restarted_workers_join_again_and_continue_the_counts(serve, connect):
     assert not status.refusals
     slow = status.members[2]
     assert (status.phase, slow.attempt, slow.commits, slow.skipped_ratio) == ("Training", 2, 6, 0.6)
+    assert status.untrained == Untrained(count=6 * 4, total=30 * 4)
 
 
 @pytest.mark.parametrize("name", ["trace.jsonl", "trace-epoch-{}.jsonl"], ids=["local", "cluster"])
@@ -196,7 +195,7 @@ def test_a_replacement_continues_a_compacted_trace(serve, connect, tmp_path, nam
     assert any(isinstance(line, Summary) for line in read_trace(paths[0]))
 
     second = serve(epoch=2, trace_file=str(paths[1]))
-    for field in ("iteration", "examples", "skipped_ratio", "saved_seconds"):
+    for field in ("iteration", "examples", "skipped_ratio", "saved_seconds", "untrained"):
         assert getattr(second.status(), field) == getattr(before, field)
     train(second, connect(second), 10)
     second.stop()
@@ -215,6 +214,7 @@ def test_without_a_readable_trace_a_replacement_continues_where_the_backend_says
         epoch=2, begun=True, state=state, trace_file=str(tmp_path / "trace-epoch-2.jsonl")
     ).status()
     assert (status.iteration, status.examples) == (50, 600)
+    assert "since the aggregator was replaced: 0" in status.untrained.describe()
 
 
 @pytest.mark.parametrize(

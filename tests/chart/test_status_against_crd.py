@@ -31,6 +31,7 @@ from backupsync.status_fields import Hang
 from backupsync.stragglers import StragglerHistory, WorkerHealth
 from backupsync.stragglers.types import BreakEvenHistory
 from backupsync.trace import Delay
+from backupsync.untrained import Untrained
 from backupsync.waiting.causes import CAUSES
 from backupsync.waiting.totals import WaitingTotals
 from backupsync_operator.render import Images
@@ -85,6 +86,7 @@ MEMORY = JobStatus(
         evaluation={"accuracy": 0.9}, evaluation_iteration=5, metrics={"f1": 0.8}, data_epochs=4.5,
  gradient_norm=1.5,
         best=Best("accuracy", "Maximize", 0.9, 5), skipped_ratio=0.1, saved_seconds=12.0,
+        untrained=Untrained(count=4, total=40),
         time_breakdown=largest_breakdown(), hang=Hang(ranks=(1,), workers=(1,), message="m", remedy="r"),
         catching_up="worker 1 is catching up with the stream: at mini-batch 5 of 90",
         standstill_note="no rank has moved",

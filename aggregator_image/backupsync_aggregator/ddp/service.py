@@ -11,7 +11,7 @@ import zmq
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, Desired, LiveSettings
+from backupsync.control_api import AggregatorStatus, Desired
 from backupsync.ddp.grace_period import GracePeriodCheck
 from backupsync.ddp.server import RankServer
 from backupsync.launch_config import AggregatorLaunch, control_token, same_rank_remedy
@@ -77,7 +77,7 @@ class DdpService:
         self._began_at = self._clock.now()
         self._recorder = Recorder(trace_of(launch), metrics, windows_of(spec), earlier.counters)
         opened.callback(self._recorder.close)
-        self._status = DdpStatus(launch, self._recorder, metrics, LiveSettings.of(spec))
+        self._status = DdpStatus(launch, self._recorder, metrics, spec)
         self._grace_check = GracePeriodCheck() if spec.program.saves_on_sigterm else None
         self._link = Link(launch.endpoint, wire, None)
         opened.callback(self._link.close, linger_ms=0)
@@ -107,6 +107,7 @@ class DdpService:
         )
         traced = earlier.iteration, earlier.examples
         self._server.iteration, self._server.examples = max(traced, self._desired.continues_from)
+        self._status.lacks_iterations = self._server.iteration > earlier.iteration
         self._poller = zmq.Poller()
         self._poller.register(self._link.socket, zmq.POLLIN)
         self._poller.register(self._wake.fileno(), zmq.POLLIN)

@@ -5,11 +5,14 @@ import math
 from collections import Counter
 from typing import Final, Literal
 
+from msgspec import structs
+
 from backupsync.control_api import AggregatorStatus, Desired, LiveSettings, MemberStatus
 from backupsync.ddp.server import RankServer
 from backupsync.launch_config import AggregatorLaunch
 from backupsync.reasons import Remark
 from backupsync.run_warnings import RankOutcomes, RunContext, warnings_for
+from backupsync.spec import JobSpec
 from backupsync.trace import Gradient, Line, Membership
 from backupsync_aggregator.network.admission import RefusalLog
 from backupsync_aggregator.network.transport import Link
@@ -26,10 +29,11 @@ _log = logging.getLogger(__name__)
 class DdpStatus:
     """Builds the status and the metrics of a DDP job. A replaced worker's successor takes over its entry."""
 
-    def __init__(
-        self, launch: AggregatorLaunch, recorder: Recorder, metrics: Metrics, settings: LiveSettings
-    ) -> None:
-        self.settings = settings
+    def __init__(self, launch: AggregatorLaunch, recorder: Recorder, metrics: Metrics, spec: JobSpec) -> None:
+        self.settings = LiveSettings.of(spec)
+        self.lacks_iterations = False
+        """Whether the job has had iterations before this aggregator started that are not in its trace."""
+        self._skip_policy = spec.aggregation.skip_policy
         self.refusals = RefusalLog()
         self._launch = launch
         self._recorder = recorder
@@ -64,6 +68,7 @@ class DdpStatus:
         have_all_joined = desired.members and all(
             (member.rank, member.attempt) in joined for member in desired.members
         )
+        untrained = structs.replace(counters.untrained(), incomplete=self.lacks_iterations)
         return AggregatorStatus(
             job=self._launch.job,
             uid=self._launch.uid,
@@ -84,6 +89,7 @@ class DdpStatus:
             loss=recorder.loss,
             skipped_ratio=round(counters.skipped_ratio, 4),
             saved_seconds=round(counters.saving(desired.backup_workers), 1),
+            untrained=untrained if server.iteration else None,
             time_breakdown=counters.breakdown(),
             members=tuple(self._member(self._latest[rank], server) for rank in sorted(self._latest)),
             supervisors=server.supervisors.statuses(),
@@ -124,9 +130,8 @@ class DdpStatus:
         )
 
     def _warnings(self, *, over: bool) -> tuple[Remark, ...]:
-        warnings = (
-            warnings_for(self._recorder.counters, RunContext(ddp=True, over=over)) + self._recorder.warnings
-        )
+        context = RunContext(ddp=True, over=over, skip_policy=self._skip_policy)
+        warnings = warnings_for(self._recorder.counters, context) + self._recorder.warnings
         for warning in warnings:
             if warning.reason not in self._logged:
                 self._logged.add(warning.reason)

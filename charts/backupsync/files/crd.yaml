@@ -3197,6 +3197,33 @@ spec:
                       In a DDP job, the estimated time saved over plain DDP. Without backup workers, what
                       one would have saved.
                     type: number
+                  untrained:
+                    description: >-
+                      In a DDP job that has trained, how many examples were in the backward passes that
+                      it has skipped.
+                    type: object
+                    properties:
+                      count:
+                        description: >-
+                          The examples that were not trained on. An example counts each time that it is
+                          skipped.
+                        type: integer
+                        format: int64
+                      total:
+                        description: The examples of all backward passes, including the skipped ones.
+                        type: integer
+                        format: int64
+                      unit:
+                        description: >-
+                          What `count` and `total` count: examples, or mini-batches if their number of
+                          examples is unknown.
+                        type: string
+                        maxLength: 1024
+                      incomplete:
+                        description: >-
+                          Whether earlier iterations are missing, because the job's trace was lost with
+                          an aggregator.
+                        type: boolean
                   timeBreakdown:
                     description: >-
                       How much of the training time the ranks have spent waiting, for which ranks, and

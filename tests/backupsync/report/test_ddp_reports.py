@@ -20,8 +20,9 @@ from backupsync.report import from_trace, read_report
 from backupsync.report.advisor_inputs import read_trace_stats
 from backupsync.report.comparison import Result
 from backupsync.report.trace_accumulator import Accumulator
+from backupsync.spec import SkipPolicy
 from backupsync.status_fields import Hang
-from backupsync.trace import Delay, Excess, Iteration, Resized, Resumed, Waiting
+from backupsync.trace import Delay, Excess, Gradient, Iteration, Resized, Resumed, Waiting
 from backupsync_client.local.events import Snapshot
 from backupsync_client.local.progress.reporters import progress_line
 from backupsync_client.local.progress.status import render, render_status
@@ -42,7 +43,7 @@ def shown(renderable):
 
 
 def test_the_totals_give_each_workers_share_and_the_saving():
-    *_, slow, saving = totals_of(ddp_trace()).summary(1)
+    *_, slow, _, saving = totals_of(ddp_trace()).summary(1)
     assert all(part in slow for part in ("worker 2", "180 of 240", "75%"))
     assert "15 s, 20%" in saving  # plain DDP takes 75 s
 
@@ -73,11 +74,55 @@ def test_the_summary_gives_the_work_that_was_left_out_and_the_time_per_trained_e
 
 
 @pytest.mark.parametrize(("skipped", "iterations", "warns"), [(4, 60, 1), (3, 60, 1), (2, 60, 0), (4, 5, 0)])
-def test_the_only_warning_is_for_a_worker_that_skips_most_passes(skipped, iterations, warns):
-    trace = ddp_trace(skipped=skipped, iterations=iterations)
-    found = totals_of(trace).warnings()
+def test_only_iteration_time_warns_of_a_worker_that_skips_most_passes(skipped, iterations, warns):
+    header, *lines = ddp_trace(skipped=skipped, iterations=iterations)
+    assert totals_of(lines).warnings(SkipPolicy.THROUGHPUT) == from_trace([header, *lines]).remarks == []
+    found = totals_of(lines).warnings(SkipPolicy.ITERATION_TIME)
     assert [warning.reason for warning in found] == [reasons.MOST_PASSES_SKIPPED] * warns
-    assert from_trace(trace).remarks == found
+    header.manifest["spec"]["aggregation"]["skipPolicy"] = "IterationTime"
+    assert from_trace([header, *lines]).remarks == found
+
+
+def counted(line):
+    """Give each pass two examples. A dropped gradient has the examples that it has skipped."""
+    if not isinstance(line, Gradient):
+        return line
+    computed = line.passes - line.skipped
+    return structs.replace(line, examples=2 * computed or 8, skipped_examples=2 * line.skipped)
+
+
+@pytest.mark.parametrize(
+    ("lines", "expected"),
+    [
+        ([*map(counted, ddp_trace(skipped=3, iterations=1))], "examples not trained on: 6 of 24 (25%)"),
+        ([*map(counted, ddp_trace(skipped=4, iterations=2))], "examples not trained on: 16 of 48 (33%)"),
+        (ddp_trace(skipped=3, iterations=2), "mini-batches not trained on: 6 of 24 (25%)"),
+        (
+            [*ddp_trace(iterations=1)[:-1], *map(counted, ddp_iteration(1, 1, 3))],
+            "mini-batches not trained on: 6 of 24 (25%)",
+        ),
+        (ddp_trace(skipped=0, iterations=2), "examples not trained on: 0"),
+        (ddp_trace(backups=0, skipped=0, iterations=2), "examples not trained on: 0"),
+    ],
+    ids=["some passes", "all passes", "not counted", "counted in part", "none", "no backup worker"],
+)  # fmt: skip
+def test_the_summaries_and_explain_say_how_much_was_not_trained_on(lines, expected):
+    report = from_trace(lines)
+    job = ddp_job(report.final_backups)
+    progress = AggregatorStatus(
+        job="script", uid="uid", epoch=1, phase="Training", untrained=report.ddp.untrained
+    )
+    status = JobStatus(phase="Running", progress=progress)
+    assert expected in " ".join(totals_of(lines).summary(report.final_backups))
+    assert expected in " ".join(local_lines(job, status))
+    for sources in (
+        {"report": report, "status": JobStatus(phase="Failed")},
+        {"report": None, "status": status},
+    ):
+        ending = RunSummary(
+            job=job, checkpoints="", trace="", report_path=Path(), logs="", go_on="", **sources
+        )
+        assert expected in shown(render_summary(ending))
 
 
 def test_the_report_counts_skipped_passes_of_accepted_gradients(tmp_path):
@@ -118,7 +163,7 @@ def test_the_summary_shows_skips_and_nothing_of_a_parameter_server(phase):
         trace="trace", report_path=Path("report"), logs="logs", go_on="",
     )  # fmt: skip
     text = shown(render_summary(ending))
-    assert all(part in text for part in ("2 240 180 75%", "15 s, 20%", "set_epoch"))
+    assert all(part in text for part in ("2 240 180 75%", "15 s, 20%", "not trained on: 180 of 720"))
     assert not any(word in text for word in ("dropped", "session", "checkpoint"))
 
 

@@ -9,6 +9,7 @@ from message_facts import mentions
 
 from backupsync.run_warnings import RankOutcomes, RunContext, RunCounters, warnings_for
 from backupsync.run_warnings.counters import RunningStats
+from backupsync.spec import SkipPolicy
 from backupsync.trace import Evaluation, Gradient, Iteration, LeftOut, Noticed, Unsaved
 
 
@@ -91,7 +92,9 @@ def test_skipping_is_reported_if_it_affects_most_passes_of_enough_iterations(
     iterations, skipped, over, warns
 ):
     counters = RunCounters(ranks={0: RankOutcomes(accepted=iterations, passes=iterations, skipped=skipped)})
-    assert bool(warnings_for(counters, RunContext(ddp=True, over=over))) == warns
+    context = RunContext(ddp=True, over=over, skip_policy=SkipPolicy.ITERATION_TIME)
+    assert bool(warnings_for(counters, context)) == warns
+    assert not warnings_for(counters, RunContext(ddp=True, over=over))
 
 
 @pytest.mark.parametrize(

@@ -156,6 +156,25 @@ def a_report_has_the_size_of_the_input_and_the_waits_with_their_lines(rank):
     return {"size": done.size, "examples": done.examples, "waits": waits}
 
 
+@case([[None] * 3] * 4 + [[4, 4, 2]])
+def examples_are_counted_only_if_the_input_agrees_with_the_loader(rank):
+    inputs = {
+        "three views": lambda batch: [torch.cat([batch] * 3)],
+        "sequence first": lambda batch: [batch.transpose(0, 1)],
+        "packed": lambda batch: [batch.view(1, -1, 1)],
+        "two forward passes": lambda batch: [batch, batch],
+        "batch first": lambda batch: [batch],
+    }
+    rank.reporter.loader_batch_sizes.clear()
+    found = []
+    for inputs_of in inputs.values():
+        model = rank.wrap(nn.Linear(1, 1))
+        for batch in list(torch.utils.data.DataLoader(torch.ones(10, 3, 1), 4)):
+            sum(model(one).sum() for one in inputs_of(batch)).backward()
+        found.append([done.examples if done.is_counted else None for done in rank.sent(Done)[-3:]])
+    return found
+
+
 @case(["pause", "broadcast", "forward", "pause", "barrier", "broadcast", "forward"])
 def an_injected_pause_comes_with_the_data_or_else_before_the_broadcast_of_buffers(rank):
     model, order = rank.wrap(nn.BatchNorm1d(1)), []

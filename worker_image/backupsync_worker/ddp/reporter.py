@@ -85,6 +85,10 @@ class Reporter:
         # The input of the current pass.
         self._examples = 0
         self._size = 0
+        self.loader_batch_sizes: set[int] = set()
+        """The `batch_size` of each of the script's data loaders that has one."""
+        self._input_is_batch = False
+        """Whether the first dimension of the model's latest input was taken for its number of examples."""
         self._batch_size = 0
         """The size of the current batch from the loader that `balance()` returns; 0 if there is none."""
         self._usual_size = 0
@@ -398,6 +402,7 @@ class Reporter:
         that it could have been, with the aggregator's permission. `iteration` is the highest iteration number
         in any rank, if the ranks have exchanged theirs. `ddp` is False if the script has no DDP model.
         """
+        self._check_input()
         done = Done(
             iteration=self.iteration,
             index=self.index,
@@ -405,6 +410,7 @@ class Reporter:
             skipped=skipped,
             skippable=skippable,
             examples=self._batch_examples if self._batch_size else self._examples,
+            is_counted=self._input_is_batch and self._forward_passes == 1,
             size=self._size,
             device=self._device,
             ddp=ddp,
@@ -431,6 +437,16 @@ class Reporter:
             self._passes_per_iteration = self.index
             self.index = 0
             self._has_injected = False
+
+    def _check_input(self) -> None:
+        """Note whether the first dimension of the model's input agrees with the script's data loaders.
+
+        It does not if sequences come first or are packed. After a full batch, a shorter one may end an epoch.
+        """
+        sizes = self.loader_batch_sizes
+        is_full = not sizes or self._examples in sizes
+        is_short = self._input_is_batch and self._examples < max(sizes, default=0)
+        self._input_is_batch = self._examples > 0 and (is_full or is_short)
 
     def _copy_to_host(self, loss: Tensor | None) -> Tensor | None:
         """Start copying a scalar loss to the CPU without blocking; return None for any other loss.

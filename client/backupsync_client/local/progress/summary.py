@@ -77,6 +77,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
     else:
         measured = summary.status.progress.time_breakdown if summary.status.progress else None
         parts += render_job_time(time, current_breakdown(measured, job.ranks, time), rule, remedy)
+    parts += _untrained(summary)
     parts += _crashes(summary.status, has_remedy=bool(remedy))
     parts += device_line(summary.status.progress.members if summary.status.progress else ())
     parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(summary)]
@@ -96,6 +97,16 @@ def _is_trace_cut(summary: RunSummary) -> bool:
         return False
     has_warned = any(remark.reason == reasons.TRACE_INCOMPLETE for remark in progress.remarks)
     return has_warned or summary.status.phase == "Succeeded"
+
+
+def _untrained(summary: RunSummary) -> list[Text]:
+    """Return the line on the examples that a DDP job has not trained on, if the job has trained."""
+    progress = summary.status.progress
+    untrained = progress.untrained if progress else None
+    report = summary.report
+    if report and report.ddp and report.iterations and not _is_trace_cut(summary):
+        untrained = report.ddp.untrained
+    return [Text(untrained.describe())] if untrained else []
 
 
 def _headline(summary: RunSummary) -> Text:

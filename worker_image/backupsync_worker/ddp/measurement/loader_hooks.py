@@ -67,6 +67,9 @@ class LoaderHooks:
         """Wrap `__next__` of a loader's iterator, to count the batch and time the wait for it."""
         self._host.fetched_at = time.monotonic()
         dataset = getattr(iterator, "_dataset", None)
+        batch_size = getattr(getattr(iterator, "_index_sampler", None), "batch_size", None)
+        if isinstance(batch_size, int):
+            self._reporter.loader_batch_sizes.add(batch_size)
         if self._host.in_loader or not self._reporter.is_timed():
             batch = original(iterator)
             if self._reporter.thread is None:  # nothing is timed before the first forward pass
