@@ -23,6 +23,7 @@ def enable(
     port: int = 0,
     trace: str | os.PathLike[str] | None = None,
     skip_policy: str = "Throughput",
+    shuffles: bool = False,
 ) -> None:
     """Let late ranks of this DDP script skip backward passes. Call it in every rank, before training.
 
@@ -39,13 +40,16 @@ def enable(
         trace: A file for the times and outcomes of every iteration, as JSON lines.
         skip_policy: `"Throughput"` skips a pass only for a slow machine, and only if that lowers the time per
             trained example. `"IterationTime"` lets any late worker skip.
+        shuffles: Declares that each rank's batches are a random sample of all data. Without it,
+            `"Throughput"` skips only if the training loader's sampler is seen to shuffle across the ranks.
 
     Raises:
         BackupSyncError: An argument is invalid, or does not fit the world size.
     """
     own_launcher = import_module("backupsync_worker.ddp.launch.own_launcher")  # the operator does not have it
     path = None if trace is None else str(Path(trace).absolute())
-    own_launcher.enable(own_launcher.Options(backup_workers, processes_per_worker, port, path, skip_policy))
+    options = own_launcher.Options(backup_workers, processes_per_worker, port, path, skip_policy, shuffles)
+    own_launcher.enable(options)
 
 
 def balance(loader: "DataLoader[Any]", *, max_batch_size: int, multiple_of: int = 1) -> "BalancedLoader":

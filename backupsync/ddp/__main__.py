@@ -40,6 +40,12 @@ def _parser() -> argparse.ArgumentParser:
         help="Throughput (default) skips only for a slow machine, if that lowers the time per trained "
         "example; IterationTime lets any late worker skip",
     )
+    option(
+        "--script-shuffles",
+        action="store_true",
+        help="declare that each rank's batches are a random sample of all data, so that it may skip without "
+        "a DistributedSampler that shuffles",
+    )
     option("--port", type=int, default=0, help="the aggregator's port, beside rank 0 (default: a free one)")
     option("--trace", metavar="FILE", help="append the times of every iteration to FILE, as JSON lines")
     option("-m", "--module", action="store_true", help="run a module, as python -m does")
@@ -78,6 +84,7 @@ def main() -> None:
             port=options.port,
             trace=options.trace,
             skip_policy=options.skip_policy,
+            shuffles=options.script_shuffles,
         )
     except BackupSyncError as error:
         parser.error(_with_option_name(str(error)))

@@ -91,6 +91,9 @@ class Decider:
         self.unequal_passes = False
         """Whether ranks have had different numbers of backward passes in one iteration. From then on, no rank
         may skip one."""
+        self.unequal_datasets = False
+        """Whether the ranks' samplers divided datasets of different lengths in the last iteration. Each rank
+        then has its own data, and none may skip."""
         self._passes: dict[tuple[int, int], _OpenPass] = {}
         """The backward passes of unfinished iterations, by (iteration, index of the pass in the
         iteration)."""
@@ -114,7 +117,8 @@ class Decider:
 
     @property
     def _is_deciding(self) -> bool:
-        return self.workers > 1 and len(self.history.seconds) >= WARM_UP and not self.unequal_passes
+        is_unequal = self.unequal_passes or self.unequal_datasets
+        return self.workers > 1 and len(self.history.seconds) >= WARM_UP and not is_unequal
 
     def pace(self, rank: int) -> Pace:
         """Return the message that tells `rank` whether to ask for a skip before each backward pass."""
@@ -213,6 +217,8 @@ class Decider:
         last_indexes = {rank_work.passes[-1].done.index for rank_work in work}
         if len(last_indexes) > 1:
             self.unequal_passes = True
+        dataset_lengths = {rank_work.passes[-1].done.dataset_length for rank_work in work}
+        self.unequal_datasets = len(dataset_lengths - {0}) > 1
 
         skips = _reported_skips(work)
         if self._last_iteration == iteration - 1:

@@ -50,7 +50,13 @@ _UNEQUAL: Final = Remark(
     "no more backward passes are skipped, because the ranks had different numbers of them in one iteration",
     "training is correct, but waits for slow workers; give all ranks the same number of micro-batches",
 )
-_SAME_RANK_REMEDY: Final = "divide the data by torch.distributed.get_rank(), as DistributedSampler does"
+SAME_RANK_REMEDY: Final = "divide the data by torch.distributed.get_rank(), as DistributedSampler does"
+_UNFAIR: Final = "skipping might leave a part of the data untrained"
+_SHUFFLE: Final = (
+    "to allow skipping, give the training loader a DistributedSampler that shuffles, and call its set_epoch "
+    "in every epoch; or, if each rank's batches are a random sample of all data, declare that with "
+    "--script-shuffles, spec.program.shuffles or enable(shuffles=True)"
+)
 
 
 class Findings:
@@ -69,7 +75,8 @@ class Findings:
         skipping cannot remove.
         """
         self._only_observes = only_observes
-        self._same_rank_remedy = same_rank_remedy or _SAME_RANK_REMEDY
+        self._same_rank_remedy = same_rank_remedy or SAME_RANK_REMEDY
+        self._has_reported_data = False
         self._seconds = 0.0
         self._waited_milliseconds: defaultdict[str, Counter[int]] = defaultdict(Counter)
         """For each cause of waiting, identified by its advice text, the milliseconds that the ranks have
@@ -96,7 +103,16 @@ class Findings:
         if decider.backups:
             yield from self._check_bias(update)
         if update.timeline.work[0].passes[-1].done.ddp and not self._only_observes:
+            yield from self._check_data(update, decider)
             yield from self._check_waiting(update, decider)
+
+    def _check_data(self, update: Update, decider: Decider) -> Iterator[Remark]:
+        """Say once why the ranks' data keeps the job's backup workers from skipping."""
+        flaw = _data_flaw(update, decider)
+        if flaw and decider.backups and not self._has_reported_data:
+            self._has_reported_data = True
+            fact = f"even a slow rank computes its backward passes, because {flaw}; {_UNFAIR}"
+            yield Remark(reasons.DATA_NOT_SHUFFLED, fact, _SHUFFLE)
 
     def _check_same_loss(self, passes: list[Done]) -> Iterator[Remark]:
         loss = passes[0].loss
@@ -173,6 +189,13 @@ class Findings:
         return causes
 
 
+def _data_flaw(update: Update, decider: Decider) -> str:
+    """Return why the ranks' data allows no skip, as a clause; empty if it allows one."""
+    if decider.unequal_datasets:
+        return "the ranks' training datasets differ in length, so each has its own"
+    return max(work.passes[-1].done.data_flaw for work in update.timeline.work)
+
+
 def _reference_costs(update: Update) -> Iterator[float]:
     """Yield, for each skipped backward pass, the compute time to compare its micro-batch with.
 
@@ -202,6 +225,11 @@ def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: 
     would_skip = history.is_slow or (late_data and decider.policy.pushes)
     if ends_with is not None and would_skip:
         return _in_collective(ends_with, late_data=late_data)
+    if flaw := _data_flaw(update, decider):
+        if decider.backups or not history.is_slow:  # a job with backup workers has said so at once
+            return None
+        fact = f", whose machine is slow, and a backup worker would not help, because {flaw}; {_UNFAIR}"
+        return Remark(reasons.DATA_NOT_SHUFFLED, fact, _SHUFFLE)
     if not decider.backups:  # nobody expects a skip, and the time breakdown names the cause
         return None
     if rank in update.skips or rank in decider.policy.asking or decider.policy.pushes:

@@ -65,7 +65,8 @@ PROGRAM_REFUSED = groups.FAILED.declare(
     "argument. In a job that "
     "already trains, a new worker is [tried again](failures.md#an-edited-program) instead. A `Program` that "
     "reaches a [breakpoint](../advanced/debug-a-program.md) always ends the job, and so does a script in "
-    "DDP mode that [trains without a process group](ddp.md#a-script-without-a-process-group).",
+    "DDP mode that [trains without a process group](ddp.md#a-script-without-a-process-group), or "
+    "whose ranks [train on the same part of the data](ddp.md#one-node-or-several).",
     remedy="The message names the problem. Fix the program or the manifest, then delete and recreate the "
     f"job. {_RESUME}",
 )

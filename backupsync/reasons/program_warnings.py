@@ -178,6 +178,14 @@ SKIPPING_UNSAFE = groups.PROGRAM_WARNINGS.declare(
     remedy="Training is correct, but waits for slow workers. [DDP mode](../reference/ddp.md#when-a-pass-is-"
     "not-skipped) lists the causes.",
 )
+DATA_NOT_SHUFFLED = groups.PROGRAM_WARNINGS.declare(
+    "DataNotShuffled",
+    "The ranks of a DDP job compute every backward pass, because their data is not known to be [shuffled "
+    "across the ranks](../reference/ddp.md#which-data-may-be-skipped). Skipping could leave a part of it "
+    "untrained. A job without backup workers says so only if it waits for a slow machine.",
+    remedy="Use a `DistributedSampler` that shuffles, and call its `set_epoch` in every epoch. If each "
+    "rank's batches are a random sample of all data for another reason, set `program.shuffles`.",
+)
 DDP_NOT_USED = groups.PROGRAM_WARNINGS.declare(
     "DdpNotUsed",
     "The script of a DDP job ended, or ran ten backward passes, before it ran a `DistributedDataParallel` "
@@ -244,7 +252,8 @@ EPOCH_ORDER_REPEATED = groups.PROGRAM_WARNINGS.declare(
 SAME_RANK = groups.PROGRAM_WARNINGS.declare(
     "SameRank",
     "Several ranks of a DDP job read the same data or claim the same rank, so the job trains on duplicates "
-    "or hangs. Usually the script takes `LOCAL_RANK` as its rank, which is right only on a single node.",
+    "or hangs. Usually the script takes `LOCAL_RANK` as its rank, which is right only on a single node. "
+    "If that sampler feeds the training, the job then fails with `ProgramRefused`.",
     remedy="On one machine, pass `--standalone` to `backupsync run`. Otherwise, take the rank from `RANK` or "
     "`torch.distributed.get_rank()`, and divide the data by it.",
 )

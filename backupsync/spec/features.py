@@ -139,6 +139,7 @@ CONFIG_MAP: Final = Feature("program.configMap", On.IF_SET)
 ARCHIVE: Final = Feature("program.archive", On.IF_SET)
 RESUMES: Final = Feature("program.resumes", On.IF_TRUE)
 SAVES_ON_SIGTERM: Final = Feature("program.savesOnSigterm", On.IF_TRUE)
+SHUFFLES: Final = Feature("program.shuffles", On.IF_TRUE)
 
 ASYNC: Final = Feature("aggregation.mode", On.IF_EQUAL, "Async")
 SYNC_OR_ASYNC: Final = Feature("aggregation.mode", On.UNLESS_EQUAL, "BackupSync")
@@ -192,6 +193,7 @@ RULES: Final = (
         requires=RESUMES,
         message="savesOnSigterm requires ddp and resumes: set both to true, or remove savesOnSigterm",
     ),
+    Rule(SHUFFLES, requires=DDP, message="shuffles requires ddp: set ddp to true, or remove shuffles"),
     Rule(
         CONFIG_MAP,
         excludes=(ARCHIVE,),

@@ -17,7 +17,7 @@ from pydantic.alias_generators import to_camel, to_snake
 
 from backupsync.batch_ranges import BatchRange
 from backupsync.spec import features
-from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER, AggregationSpec, Transport
+from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER, AggregationSpec, SkipPolicy, Transport
 from backupsync.spec.ddp import (
     LEFT_TO_SCRIPT,
     SECTIONS,
@@ -156,6 +156,11 @@ class JobSpec(SpecModel):
     def is_ddp(self) -> bool:
         """Whether the workers run a DistributedDataParallel script, without a parameter server."""
         return bool(self.program.ddp)
+
+    @property
+    def trusts_data(self) -> bool:
+        """Whether a DDP rank may skip backward passes without a sampler that shuffles across the ranks."""
+        return bool(self.program.shuffles) or self.aggregation.skip_policy is SkipPolicy.ITERATION_TIME
 
     @property
     def averages_gradients(self) -> bool:

@@ -51,6 +51,9 @@ class ProgramSpec(SpecModel):
     saves_on_sigterm: bool | None = None
     """With resumes, declares that the script saves a checkpoint when it gets SIGTERM, so that stopping it
     loses nothing. The job then leaves a node that has a termination notice, and Karpenter may evict it."""
+    shuffles: bool | None = None
+    """With ddp, declares that each rank's batches are a random sample of all data. Without it, a slow rank
+    skips backward passes only if the training loader's sampler is seen to shuffle across the ranks."""
     chief: bool | None = None
     """No longer supported: true is refused, with the upgrade step."""
     config_map: str | None = Field(default=None, max_length=253, pattern=_OBJECT_NAME)

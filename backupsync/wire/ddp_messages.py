@@ -97,6 +97,10 @@ class Done(Message, tag="done", frozen=True, kw_only=True):
     skippable: bool = True
     """Whether the rank could have left out this backward pass, had the aggregator permitted that because it
     is slow."""
+    data_flaw: Short = ""
+    """Why the rank's data may not be a random part of all data, if that keeps it from skipping; a clause."""
+    dataset_length: Index = 0
+    """The length of the dataset that the rank's sampler shuffles across all ranks; 0 if it relies on none."""
     other: Seconds = 0.0
     """Time since the previous pass outside forward and backward, mostly for the optimizer and for data."""
     forward: Seconds = 0.0

@@ -67,6 +67,7 @@ CROSS_FIELD = {
         {"program": {"entrypoint": None, "module": "a"}}, {"program": {"ddp": False}}
     ),
     "resumes without DDP": Case({"program": {"resumes": True}}, {"program": {"resumes": False}}),
+    "shuffles without DDP": Case({"program": {"shuffles": True}}, {"program": {"shuffles": False}}),
     "savesOnSigterm without resumes": Case(
         {"program": {"savesOnSigterm": True}}, {"program": {"savesOnSigterm": False}}
     ),

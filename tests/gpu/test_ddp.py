@@ -70,7 +70,14 @@ dist.destroy_process_group()
 def torchrun(directory, ranks, script):
     (directory / "train.py").write_text(script)
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    command = [*launcher, f"--nproc-per-node={ranks}", "-m", "backupsync.ddp", "train.py"]
+    command = [
+        *launcher,
+        f"--nproc-per-node={ranks}",
+        "-m",
+        "backupsync.ddp",
+        "--script-shuffles",
+        "train.py",
+    ]
     result = forked_python.run(command, cwd=directory, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     return result.stderr

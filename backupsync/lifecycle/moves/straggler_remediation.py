@@ -190,6 +190,9 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         backups = aggregation.backup_workers
     else:
         workers, backups = aggregation.in_force(agg.required, agg.backups)
+    if reasons.DATA_NOT_SHUFFLED in draft.status.remarked:
+        workers += backups  # they do not skip, so the job waits for every slow worker
+        backups = 0
     return JobView(
         workers=workers,
         backups=backups,

@@ -1118,6 +1118,8 @@ spec:
                     !has(self.savesOnSigterm) || !self.savesOnSigterm || (has(self.resumes) && self.resumes)
                   message: >-
                     savesOnSigterm requires ddp and resumes: set both to true, or remove savesOnSigterm
+                - rule: '!has(self.shuffles) || !self.shuffles || (has(self.ddp) && self.ddp)'
+                  message: 'shuffles requires ddp: set ddp to true, or remove shuffles'
                 - rule: '!has(self.configMap) || !has(self.archive)'
                   message: >-
                     configMap and archive both provide the code at /program: remove one of them
@@ -1163,6 +1165,12 @@ spec:
                       With resumes, declares that the script saves a checkpoint when it gets SIGTERM,
                       so that stopping it loses nothing. The job then leaves a node that has a termination
                       notice, and Karpenter may evict it.
+                    type: boolean
+                  shuffles:
+                    description: >-
+                      With ddp, declares that each rank's batches are a random sample of all data. Without
+                      it, a slow rank skips backward passes only if the training loader's sampler is seen
+                      to shuffle across the ranks.
                     type: boolean
                   chief:
                     description: 'No longer supported: true is refused, with the upgrade step.'

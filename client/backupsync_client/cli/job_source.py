@@ -171,6 +171,14 @@ class JobOptions(NamedTuple):
             "a cluster, the job then leaves a node that is about to be removed.",
         ),
     ] = False
+    script_shuffles: Annotated[
+        bool,
+        typer.Option(
+            "--script-shuffles",
+            help="In DDP mode, declare that each rank's batches are a random sample of all data. A slow rank "
+            "may then skip without a DistributedSampler that shuffles.",
+        ),
+    ] = False
     hang_timeout: Annotated[
         int | None,
         typer.Option(
@@ -235,6 +243,7 @@ class JobOptions(NamedTuple):
             "--ddp": ("program.ddp", self.ddp or None),
             "--script-resumes": ("program.resumes", self.script_resumes or None),
             "--script-saves-on-sigterm": ("program.savesOnSigterm", self.script_saves_on_sigterm or None),
+            "--script-shuffles": ("program.shuffles", self.script_shuffles or None),
             "--hang-timeout": ("runPolicy.hangTimeoutSeconds", self.hang_timeout),
             "--workers": ("aggregation.workers", self.workers),
             "--backup-workers": ("aggregation.backupWorkers", self.backup_workers),

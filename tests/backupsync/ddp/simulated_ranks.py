@@ -37,6 +37,7 @@ class Job:
         self, times, *, workers=4, backups=1, processes=1, passes=1, iterations=40,
         policy=SkipPolicy.THROUGHPUT, skippable=True, buffer="", collective="", collective_before="",
         all_reduce=0.0, exposed=0.0, skip_seconds=0.0, loader=lambda _: 0,
+        data_flaw="", dataset_length=lambda _: 0,
     ):  # fmt: skip
         vars(self).update(locals())
         self.decider, self.findings = Decider(workers, backups, processes, policy), Findings()
@@ -99,6 +100,7 @@ class Job:
                 iteration=iteration, index=index, last=last, skipped=skips, skippable=self.skippable,
                 other=other, forward=times.forward, backward=backward, all_reduce=self.now - finished,
                 size=times.size, loss=times.loss, examples=times.examples, waits=tuple(waits),
+                data_flaw=self.data_flaw, dataset_length=self.dataset_length(rank),
             )  # fmt: skip
             self.report(rank, done)
 

@@ -434,3 +434,28 @@ def test_at_most_b_workers_skip_a_pass(needed, backups, processes, passes, seed,
     assert [update.iteration for update in job.updates] == list(range(12))
     assert all(len({rank // processes for rank in ranks}) <= backups for ranks in job.skipped.values())
     assert all(update.saved_seconds >= -1e-9 for update in job.updates)
+
+
+UNSHUFFLED = {
+    "its sampler": {"skippable": False, "data_flaw": "its sampler does not shuffle"},
+    "differ in length": {"dataset_length": lambda rank: 100 + rank},
+}
+
+
+@pytest.mark.parametrize("cause", UNSHUFFLED)
+@pytest.mark.parametrize("backups", [0, 1])
+def test_unshuffled_data_is_neither_skipped_nor_predicted_to_be_and_gets_one_warning(cause, backups):
+    def times(rank, *_):
+        return scaled(3 if rank == 2 else 1)
+
+    assert Job(times, backups=backups, dataset_length=lambda _: 100).saved > 0
+    job = Job(times, backups=backups, **UNSHUFFLED[cause])
+    assert (job.skipped, job.saved, job.work_left_out) == ({}, 0, 0)
+    assert list(job.warnings) == [reasons.DATA_NOT_SHUFFLED]
+    assert mentions(job.warnings[reasons.DATA_NOT_SHUFFLED], cause, "set_epoch", "--script-shuffles")
+
+
+@pytest.mark.parametrize(("backups", "first_warned"), [(1, {reasons.DATA_NOT_SHUFFLED: 1}), (0, {})])
+def test_on_equal_machines_only_a_job_with_backup_workers_hears_of_unshuffled_data(backups, first_warned):
+    job = Job(lambda *_: Times(), backups=backups, **UNSHUFFLED["its sampler"])
+    assert job.first_warned == first_warned

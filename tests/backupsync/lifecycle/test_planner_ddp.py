@@ -359,6 +359,22 @@ def test_a_straggler_is_replaced_by_one_restart_that_avoids_its_node(pods):
     assert (world.running_attempts(), world.pod_names()) == ([2] * 5, [1, 1, 2, 1, 1])
 
 
+def test_a_straggler_is_found_as_without_backup_workers_if_they_cannot_skip():
+    def windows_until_detection(workers, backups, remarked=()):
+        world = SupervisedWorld(workers, backups, nodes=6, program={"resumes": True}).up()
+        world.status = structs.replace(world.status, remarked=remarked)
+        world.stragglers = RULE | {"patience": {"withSlack": 6, "withoutSlack": 2}}
+        windows = SlowWorkers(world, lambda rank, _: 3.0 if rank == 2 else 1.0)
+        count = 0
+        while "StragglerDetected" not in world.announced() and count < 20:
+            windows.window()
+            count += 1
+        return count
+
+    unshuffled = windows_until_detection(4, 1, ("DataNotShuffled",))
+    assert unshuffled == windows_until_detection(5, 0) < windows_until_detection(4, 1)
+
+
 @pytest.mark.parametrize(
     ("mode", "settings", "guard"),
     [

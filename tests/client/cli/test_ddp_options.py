@@ -99,6 +99,14 @@ def test_a_script_saves_on_sigterm_only_if_the_option_says_so(command):
     assert job.spec.program.saves_on_sigterm
 
 
+@pytest.mark.parametrize("command", ["run", "submit"])
+def test_a_scripts_data_is_trusted_only_if_an_option_says_so(command):
+    assert not job_of("train.py", command).spec.trusts_data
+    assert job_of("--script-shuffles train.py", command).spec.program.shuffles
+    for option in ("--script-shuffles", "--skip-policy IterationTime"):
+        assert job_of(f"{option} train.py", command).spec.trusts_data
+
+
 def test_a_module_is_uploaded_with_its_package_and_what_that_imports():
     Path("pkg").mkdir()
     for name, text in {"pkg/fit.py": "import helper", "pkg/config.json": "{}", "helper.py": "x = 1"}.items():

@@ -295,7 +295,7 @@ def test_training_goes_on_as_plain_ddp_while_the_aggregator_is_frozen(
     def traced_skips():
         return sum(isinstance(line, Gradient) and line.outcome != "accepted" for line in job.trace)
 
-    write(job, PRINTS_ITS_GRADIENTS, workers=1, backups=1, processes=processes)
+    write(job, PRINTS_ITS_GRADIENTS, workers=1, backups=1, processes=processes, shuffles=True)
     job.start("--inject", str(ROOT / "examples/profiles/persistent.yaml"))
     wait_for_gradients(f"mean rank {without_worker_1}")  # all processes of worker 1 skip
     job.wait(lambda: traced_skips() >= 5)  # a killed aggregator loses the last second of its trace

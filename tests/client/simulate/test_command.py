@@ -80,6 +80,16 @@ spec:
 """
 
 
+@pytest.mark.parametrize(("field", "is_noted"), [("shuffles: true", False), ("shuffles: false", True)])
+def test_backup_workers_in_a_ddp_job_are_said_to_need_shuffled_data(tmp_path, field, is_noted):
+    path = tmp_path / "job.yaml"
+    path.write_text(DDP_MANIFEST.replace("savesOnSigterm: SAVES", field))
+    (tmp_path / "train.py").write_text("import torch\n")
+    done = run("even", *FEW, "-f", str(path), "--backup-workers", "1")
+    assert done.exit_code == 0, done.output
+    assert mentions(done.stderr, "shuffles across the ranks", "--backup-workers 0") == is_noted
+
+
 @pytest.mark.parametrize(("saves", "rule"), [("true", "break-even rule"), ("false", "threshold rule")])
 def test_a_ddp_job_gets_the_break_even_rule_only_if_it_saves_on_sigterm(tmp_path, saves, rule):
     path = tmp_path / "job.yaml"

@@ -593,7 +593,9 @@ def main(directory, backend, rank, size, *names):
     reporter, found = Reporter(aggregator, on_done=aggregator.on_done), {}
     for name in names:
         found[name] = {"plain": train(build(CASES[name], device), reporter, permits=False)[0]}
-    Hooks(reporter).install()
+    hooks = Hooks(reporter)
+    hooks.training_data.is_trusted = True
+    hooks.install()
     for name, result in found.items():
         print(name, flush=True)
         kind, aggregator.warnings = CASES[name], set()

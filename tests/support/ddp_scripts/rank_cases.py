@@ -318,7 +318,9 @@ def main(directory, backend, number, *names):
         torch.cuda.set_device(device)
     dist.init_process_group(backend, f"file://{directory}/store", rank=int(number), world_size=2)
     rank, found = Rank(device), {}
-    Hooks(rank.reporter).install()
+    hooks = Hooks(rank.reporter)
+    hooks.training_data.is_trusted = True
+    hooks.install()
     for name in names:
         print(name, flush=True)
         found[name] = CASES[name](rank)

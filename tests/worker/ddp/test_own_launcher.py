@@ -225,3 +225,26 @@ if __name__ == "__main__":
     assert result.stderr.count("2 iterations") == enabled
     assert result.stderr.count("no effect") == (not enabled)
     assert not list(tmp_path.glob("backupsync-*"))
+
+
+TAKES_RANK_0 = """
+import torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+data = torch.ones(12, 1)
+sampler = torch.utils.data.DistributedSampler(data, num_replicas=2, rank=0)
+for batch in torch.utils.data.DataLoader(data, sampler=sampler):
+    model(batch).sum().backward()
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.parametrize("backups", [0, 1])
+def test_ranks_that_read_the_same_part_are_refused_unless_they_are_only_observed(tmp_path, backups):
+    (tmp_path / "train.py").write_text(TAKES_RANK_0)
+    options = ["-m", "backupsync.ddp", f"--backup-workers={backups}", "--script-shuffles"]
+    result = run(tmp_path, *TORCHRUN, "--nproc-per-node=2", *options, "train.py")
+    assert bool(result.returncode) == bool(backups), result.stderr
+    assert mentions(result.stderr, "ranks 0 and 1", "same examples", "get_rank()") == bool(backups)

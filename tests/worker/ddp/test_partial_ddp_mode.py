@@ -175,3 +175,9 @@ def test_an_elastic_job_that_has_shrunk_lowers_b(launch):
     output = launch(script, LOCAL_WORLD_SIZE="1", GROUP_WORLD_SIZE="2", **torchrun)
     assert mentions(output, "backup_workers = 2", "lowered to 1", "more ranks")
     assert mentions(output, "2 workers", "b=1", "Throughput")
+
+
+@pytest.mark.parametrize(("options", "warnings"), [("", 1), ("shuffles=True", 0)])
+def test_a_script_without_a_sampler_is_told_once_to_declare_its_shuffling(launch, options, warnings):
+    output = launch(f"enable({options}); train(wrap(), 6)")
+    assert output.count("enable(shuffles=True)") == warnings

@@ -1,8 +1,9 @@
 """Wraps DDP's forward pass and `torch.autograd.backward`, and computes or skips each backward pass.
 
-`_compute_or_skip` is the center. It skips a pass only if the aggregator permits that, the graph shows no
-reason against it, and a computed pass of the same kind has been observed. The other hooks time the rank, or
-notice uses of the gradients that the graph does not show. The list of patches is frozen (ADR 0050).
+`_compute_or_skip` is the center. It skips a pass only if the aggregator permits that, its data is shuffled,
+the graph shows no reason against it, and a computed pass of the same kind has been observed. The other hooks
+time the rank, or notice uses of the gradients that the graph does not show. The list of patches is frozen
+(ADR 0050).
 """
 
 import gc
@@ -42,6 +43,7 @@ from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model, Problem
 from backupsync_worker.ddp.reporter import Reporter
 from backupsync_worker.ddp.separate_copies import SeparateCopyCheck
 from backupsync_worker.ddp.stopping.step_ends import StepEnds
+from backupsync_worker.ddp.training_data import TrainingData, Verdict
 
 _REINSPECT: Final = 20
 """Once in this many iterations, a model whose backward pass was found unsafe to skip has its autograd graph
@@ -124,7 +126,10 @@ class Hooks:
         self._unseen_backward = UnseenBackwardObserver(
             reporter, self.steps, self._time_without_ddp, self._after_optimizer_step
         )
-        self._loaders = LoaderHooks(reporter, self.steps, self._unseen_backward, lambda: self.balances)
+        self.training_data = TrainingData(reporter)
+        self._loaders = LoaderHooks(
+            reporter, self.steps, self._unseen_backward, self.training_data, lambda: self.balances
+        )
         self._in_backward = False
         self._observing = False
         """Whether the current backward pass is being monitored, to find out if it would have been safe to
@@ -361,11 +366,12 @@ class Hooks:
         self._gradient_watch.close()
         models = list(pending.values())
         backward = original if _are_default_options(args, kwargs) else None
+        data = self.training_data.verdict()
         self._in_backward = True
         try:
-            skipped = self._compute_or_skip(models, roots, compute, backward)
+            skipped = self._compute_or_skip(models, roots, compute, backward, is_fair=data.is_fair)
             loss = roots[0] if self._unscaled is None else self._unscaled
-            self._finish(models, loss, skipped)
+            self._finish(models, loss, skipped, data)
         finally:
             self._in_backward = False
             self._observing = False
@@ -401,18 +407,24 @@ class Hooks:
         return self._collective(original, stream, event)
 
     def _compute_or_skip(
-        self, models: list[Model], roots: list[Tensor], compute: Callable[[], None], backward: Function | None
+        self,
+        models: list[Model],
+        roots: list[Tensor],
+        compute: Callable[[], None],
+        backward: Function | None,
+        *,
+        is_fair: bool,
     ) -> Model | None:
         """Run the backward pass from `roots` with `compute`, or skip it if permitted and safe.
 
         Return the one of the DDP `models` whose pass was skipped, or None if it was computed. `backward` is
         the unpatched `torch.autograd.backward`, or None if the script has passed options such as
-        `retain_graph`.
+        `retain_graph`. `is_fair` says whether the pass's data allows skipping it.
         """
         for model in models:
             if problem := model.before_backward():
                 self._mark(model, problem)
-        permitted = self.reporter.request_skip()
+        permitted = self.reporter.request_skip() and is_fair
         if self.balances or not (permitted or self._needs_inspection(models)):
             self._run(roots, compute)
             return None
@@ -503,11 +515,12 @@ class Hooks:
             if handle is not None:
                 handle.remove()
 
-    def _finish(self, models: list[Model], loss: Tensor, skipped: Model | None) -> None:
+    def _finish(self, models: list[Model], loss: Tensor, skipped: Model | None, data: Verdict) -> None:
         """After a backward pass, report it and its `loss` to the aggregator.
 
         If DDP has all-reduced, first rescale each model's gradient to make up for ranks that skipped their
-        pass. `skipped` is the model whose pass this rank has skipped, if any.
+        pass. `skipped` is the model whose pass this rank has skipped, if any, and `data` says whether its
+        data allowed that.
         """
         iteration = self.reporter.iteration
         has_backups = self.reporter.connection.has_backups
@@ -533,7 +546,9 @@ class Hooks:
             loss,
             last=bool(reduced),
             skipped=bool(skipped),
-            skippable=not (self.balances or is_unsafe),
+            skippable=data.is_fair and not (self.balances or is_unsafe),
+            data_flaw="" if self.balances else data.flaw,
+            dataset_length=data.dataset_length,
             iteration=agreed_iteration,
         )
         if not reduced:

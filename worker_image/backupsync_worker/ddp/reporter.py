@@ -393,14 +393,17 @@ class Reporter:
         last: bool,
         skipped: bool,
         skippable: bool,
+        data_flaw: str = "",
+        dataset_length: int = 0,
         iteration: Tensor | None = None,
         ddp: bool = True,
     ) -> None:
         """Report a finished forward and backward pass to the aggregator, and start counting the next.
 
         `last` says that it ends its iteration, `skipped` that its backward pass was left out, and `skippable`
-        that it could have been, with the aggregator's permission. `iteration` is the highest iteration number
-        in any rank, if the ranks have exchanged theirs. `ddp` is False if the script has no DDP model.
+        that it could have been, with the aggregator's permission. `data_flaw` and `dataset_length` are the
+        fields of `Done`. `iteration` is the highest iteration number in any rank, if the ranks have exchanged
+        theirs. `ddp` is False if the script has no DDP model.
         """
         self._check_input()
         done = Done(
@@ -409,6 +412,8 @@ class Reporter:
             last=last,
             skipped=skipped,
             skippable=skippable,
+            data_flaw=data_flaw[:512],
+            dataset_length=dataset_length,
             examples=self._batch_examples if self._batch_size else self._examples,
             is_counted=self._input_is_batch and self._forward_passes == 1,
             size=self._size,

@@ -25,7 +25,7 @@ from backupsync import reasons
 from backupsync.ddp.hangs import HANG_SECONDS, describe_place, standstill_advice
 from backupsync.formatting import format_duration
 from backupsync.inject import InjectedStep
-from backupsync.launch_config import NODE_VARIABLE, WorkerLaunch
+from backupsync.launch_config import NODE_VARIABLE, WorkerLaunch, same_rank_remedy
 from backupsync.reasons import Remark
 from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.runtime.tested_torch import untested_torch_warning
@@ -83,7 +83,7 @@ class Rank:
 
     `inject` returns an iteration's simulated slowness, and `on_done` receives the timings of each computed or
     skipped backward pass. `on_step_end` is called after each training step, with the number of complete
-    iterations.
+    iterations. With `trusts_data`, the rank may skip without a sampler that shuffles across the ranks.
     """
 
     current: ClassVar["Rank | None"] = None
@@ -98,6 +98,7 @@ class Rank:
         *,
         backups: int,
         node: str,
+        trusts_data: bool = False,
         prints: bool = True,
         is_restart: bool = False,
         on_step_end: Callable[[int], None] | None = None,
@@ -105,6 +106,7 @@ class Rank:
         Rank.current = self
         self.backups = backups
         """The job's number of backup workers when the rank started."""
+        self._trusts_data = trusts_data
         self.connection = Connection(has_backups=backups > 0)
         self._host = HostTimes()
         self.monitor = RankMonitor(node, self._host, self.connection.warn, self._gpu_phase)
@@ -126,9 +128,24 @@ class Rank:
             self.hooks.reporter.listeners.append(self._check_torch_version)
             if on_step_end is not None:
                 self.hooks.step_ends = step_ends.StepEnds(self.hooks.reporter, on_step_end)
+            self._set_data_rules()
             self.hooks.install()
 
         after_import("torch", install)
+
+    def _set_data_rules(self) -> None:
+        if self.hooks is not None:
+            self.hooks.training_data.is_trusted = self._trusts_data
+            self.hooks.training_data.may_try_samplers = not self.is_passive
+
+    def refuse_same_part(self, refuse: Callable[[str], NoReturn], remedy: str) -> None:
+        """Call `refuse` with an error if this rank trains on the same part of the data as another one."""
+
+        def watch(*_: object) -> None:
+            assert self.hooks is not None
+            self.hooks.training_data.on_same_part = lambda fact: refuse(f"{fact}; {remedy}")
+
+        after_import("torch", watch)
 
     def refuse_separate_copy(self, refuse: Callable[[str], NoReturn], alternative: str) -> None:
         """Call `refuse` with an error if this is one of torchrun's ranks, and trains without a process group.
@@ -318,11 +335,13 @@ def in_job(launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoRetur
         partial(_export, metrics),
         backups=aggregation.backup_workers,
         node=node,
+        trusts_data=spec.trusts_data,
         prints=rank == 0,
         is_restart=launch.attempt > 1,
         on_step_end=end_step,
     )
     this_rank.refuse_separate_copy(refuse, _WITHOUT_DDP)
+    this_rank.refuse_same_part(refuse, same_rank_remedy(launch))
     stop.listen(this_rank.activity, on_request=this_rank.stop_connecting)
     watch_claimed_ranks(launch, this_rank.connection.warn)
     uses_network = bool(node) and aggregation.total > 1  # the workers of a local run have no node

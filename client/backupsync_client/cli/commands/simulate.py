@@ -31,6 +31,10 @@ MAX_WORKER_ITERATIONS: Final = 20_000_000
 """The limit on jobs × iterations × workers that are simulated per straggler rule and scenario. A larger
 request is probably a typo, and is refused."""
 DEFAULT_STEP_SECONDS: Final = 2.0
+_ASSUMES_SHUFFLING: Final = (
+    "note: this assumes that the script's sampler shuffles across the ranks; otherwise no rank skips, so "
+    "simulate it with all machines as --workers, and --backup-workers 0"
+)
 
 
 class Seeds(StrEnum):
@@ -229,6 +233,8 @@ def simulate(
         tuning=seeds is Seeds.TUNING,
         lost_scrapes=lost_scrapes,
     )
+    if job_spec is not None and job_spec.is_ddp and request.sizes[1] and not job_spec.trusts_data:
+        print_message(_ASSUMES_SHUFFLING)
     sizing = {"--workers": workers, "--backup-workers": backup_workers, "--step-seconds": step_seconds}
     unsupported = {
         "--profile": profile is not None,

@@ -45,7 +45,7 @@ def checked_batch_sampler(loader: Any) -> BatchSampler:
     `balance()` moves examples from slow DDP ranks to faster ones. So this raises BackupSyncError unless every
     rank can compute which examples all the others read.
     """
-    if not _iterates_as(loader, DataLoader):
+    if not iterates_as(loader, DataLoader):
         raise _refusal(
             "loader",
             loader,
@@ -58,7 +58,7 @@ def checked_batch_sampler(loader: Any) -> BatchSampler:
         loss = "a dataset with __getitem__ and __len__ can be balanced, but would lose sequential reading"
         raise _refusal("loader.dataset", loader.dataset, "a rank cannot read another rank's stream", loss)
     batches: BatchSampler = loader.batch_sampler
-    if not _iterates_as(batches, BatchSampler):
+    if not iterates_as(batches, BatchSampler):
         loss = "a loader with batch_size can be balanced, but would lose this loader's grouping of examples"
         raise _refusal("loader.batch_sampler", batches, "its batches have no fixed size", loss)
     if not getattr(loader, "in_order", True):
@@ -80,16 +80,16 @@ def has_usable_sampler(batches: Any) -> bool:
     """
     wrapped = getattr(batches, "batch_sampler", None)
     plain = batches if wrapped is None else wrapped
-    if not _iterates_as(plain, BatchSampler) or plain.batch_size < 2:
+    if not iterates_as(plain, BatchSampler) or plain.batch_size < 2:
         return False
     if wrapped is not None:
         return _reads_each_example_once(plain.sampler)
-    return _iterates_as(plain.sampler, DistributedSampler) and plain.sampler.num_replicas == _world_size()
+    return iterates_as(plain.sampler, DistributedSampler) and plain.sampler.num_replicas == world_size()
 
 
 def global_order(sampler: Any) -> Order:
     """Return an epoch's example indices for all ranks, interleaved: each rank's first, then second, etc."""
-    if _iterates_as(sampler, DistributedSampler):
+    if iterates_as(sampler, DistributedSampler):
         whole = copy.copy(sampler)
         whole.rank = 0
         whole.num_replicas = 1
@@ -111,11 +111,11 @@ def shuffles(sampler: Any) -> bool:
 
 
 def _check_sampler(sampler: Any) -> None:
-    if _iterates_as(sampler, DistributedSampler):
+    if iterates_as(sampler, DistributedSampler):
         return
-    if _iterates_as(sampler, RandomSampler, SequentialSampler) and _world_size() == 1:
+    if iterates_as(sampler, RandomSampler, SequentialSampler) and world_size() == 1:
         return
-    if _iterates_as(sampler, RandomSampler, SequentialSampler) and _reads_each_example_once(sampler):
+    if iterates_as(sampler, RandomSampler, SequentialSampler) and _reads_each_example_once(sampler):
         raise BackupSyncError(
             f"loader.sampler = {type(sampler).__name__}: cannot be balanced, because it does not divide the "
             "dataset among the ranks; if all ranks have the same dataset, pass sampler=DistributedSampler("
@@ -129,7 +129,7 @@ def _check_sampler(sampler: Any) -> None:
     if not isinstance(sampler, Sized):
         raise _sampler_refusal(sampler, "it has no length")
     trial: Any = copy.copy(sampler)
-    with _restored_random_state():
+    with restored_random_state():
         first_order = list(trial)
         second_order = list(trial)
         if first_order != second_order:
@@ -148,16 +148,18 @@ def _reads_each_example_once(sampler: Any) -> bool:
     return isinstance(sampler, SequentialSampler)
 
 
-def _iterates_as(value: object, *kinds: Any) -> bool:
+def iterates_as(value: object, *kinds: Any) -> bool:
+    """Whether `value` has the `__iter__` of one of these classes, and so yields what that one would."""
     return any(getattr(type(value), "__iter__", None) is kind.__iter__ for kind in kinds)
 
 
-def _world_size() -> int:
+def world_size() -> int:
+    """Return the number of ranks, also before the script has formed its process group."""
     return dist.get_world_size() if dist.is_initialized() else int(os.environ.get("WORLD_SIZE", "1"))
 
 
 @contextmanager
-def _restored_random_state() -> Iterator[None]:
+def restored_random_state() -> Iterator[None]:
     """Restore the random state of Python, NumPy and torch after the block.
 
     A sampler may draw from these generators, or seed them.

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 import msgspec
 
 from backupsync.ddp import standalone
+from backupsync.ddp.findings import SAME_RANK_REMEDY
 from backupsync.errors import BackupSyncError
 from backupsync.file_status import exists
 from backupsync.launch_config import NODE_VARIABLE, OBSERVE_VARIABLE
@@ -63,6 +64,12 @@ class Options(NamedTuple):
     port: int
     trace: str | None
     skip_policy: str
+    shuffles: bool = False
+
+    @property
+    def trusts_data(self) -> bool:
+        """Whether a rank may skip without a sampler that shuffles across the ranks."""
+        return self.shuffles or self.skip_policy == SkipPolicy.ITERATION_TIME
 
 
 def enable(options: Options) -> None:
@@ -127,6 +134,8 @@ def _validate(options: Options) -> None:
             raise BackupSyncError(f"{name} = {value!r}: must be a whole number from {least} to 65535")
     if options.skip_policy not in list(SkipPolicy):
         raise BackupSyncError(f"skip_policy = {options.skip_policy!r}: must be {' or '.join(SkipPolicy)}")
+    if type(options.shuffles) is not bool:
+        raise BackupSyncError(f"shuffles = {options.shuffles!r}: must be True or False")
     if "TORCHELASTIC_RUN_ID" in os.environ:  # elsewhere, WORLD_SIZE may count nodes
         _processes_per_worker(int(os.environ["WORLD_SIZE"]), options)
 
@@ -236,9 +245,9 @@ class _OwnRank(Rank):
         monitoring-only aggregator."""
         self._was_observed = False
         node = os.environ.get(NODE_VARIABLE) or socket.gethostname()
-        super().__init__(backups=options.backup_workers, node=node)
+        super().__init__(backups=options.backup_workers, node=node, trusts_data=options.trusts_data)
         self.connection.start(None)
-        self._require_process_group()
+        self._refuse_wrong_training()
         if _is_first_on_one_of_several_nodes():
             self.check_rdma(f"node {node}")
 
@@ -249,12 +258,16 @@ class _OwnRank(Rank):
         self.connection.has_backups = options.backup_workers > 0
         self.connection.reports_outages = True
         self.is_passive = False
-        self._require_process_group()
+        self._trusts_data = options.trusts_data
+        self._set_data_rules()
+        self._refuse_wrong_training()
 
-    def _require_process_group(self) -> None:
-        # Without backup workers, the job is only observed. Under srun or MPI, another library such as Horovod
-        # may exchange the gradients.
-        if self.backups and "TORCHELASTIC_RUN_ID" in os.environ and launcher_rank() is not None:
+    def _refuse_wrong_training(self) -> None:
+        if not self.backups:  # the job is only observed
+            return
+        self.refuse_same_part(_exit_with_error, SAME_RANK_REMEDY)
+        # Under srun or MPI, another library such as Horovod may exchange the gradients.
+        if "TORCHELASTIC_RUN_ID" in os.environ and launcher_rank() is not None:
             self.refuse_separate_copy(_exit_with_error, "only observe the ranks, with 0 backup workers")
 
     def _create_hooks(self, reporter: "Reporter") -> "Hooks":

@@ -18,6 +18,7 @@ from backupsync_worker.ddp.balancing.global_batches import has_usable_sampler
 from backupsync_worker.ddp.measurement.unseen_backward import UnseenBackwardObserver
 from backupsync_worker.ddp.measurement.without_ddp import StepObserver
 from backupsync_worker.ddp.reporter import Reporter
+from backupsync_worker.ddp.training_data import TrainingData
 
 
 class LoaderHooks:
@@ -32,6 +33,7 @@ class LoaderHooks:
         reporter: Reporter,
         steps: StepObserver,
         unseen_backward: UnseenBackwardObserver,
+        training_data: TrainingData,
         balances: Callable[[], bool],
     ) -> None:
         self._balances = balances
@@ -40,6 +42,7 @@ class LoaderHooks:
         self._reporter = reporter
         self._host = reporter.host
         self._steps = steps
+        self._training_data = training_data
         self._unseen_backward = unseen_backward
         self._can_balance: WeakKeyDictionary[_BaseDataLoaderIter, bool] = WeakKeyDictionary()
         self._workers_started_at: float | None = None
@@ -65,6 +68,14 @@ class LoaderHooks:
 
     def fetch(self, original: Function, iterator: Any) -> Any:
         """Wrap `__next__` of a loader's iterator, to count the batch and time the wait for it."""
+        self._training_data.before_fetch(iterator)
+        try:
+            return self._timed_fetch(original, iterator)
+        except StopIteration:
+            self._training_data.after_last_batch(iterator)
+            raise
+
+    def _timed_fetch(self, original: Function, iterator: Any) -> Any:
         self._host.fetched_at = time.monotonic()
         dataset = getattr(iterator, "_dataset", None)
         batch_size = getattr(getattr(iterator, "_index_sampler", None), "batch_size", None)

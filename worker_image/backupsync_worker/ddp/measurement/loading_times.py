@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from backupsync.ddp.decisions import WARM_UP
 
-_RECENT: Final = 4
+RECENT: Final = 4
 """A dataset counts as training data if it was also read within this many previous iterations. It is more than
 1, because one step of a script with several models counts as several iterations."""
 
@@ -44,7 +44,7 @@ class LoadingTimes:
         self._read_last = 0
         self._read_in: dict[int, int] = {}
         """The last iteration in which each dataset was read."""
-        self._trained_in = -_RECENT - 1
+        self._trained_in = -RECENT - 1
         """The last iteration that read training data."""
         self._starting: dict[int, int] = {}
         """The datasets, by `id()`, whose loader has started but not yet delivered a batch. Each has the
@@ -96,7 +96,7 @@ class LoadingTimes:
         Call it after each forward and backward pass. `pass_seconds` is the total time since the last call.
         """
         self._read_in = {
-            dataset: read_in for dataset, read_in in self._read_in.items() if iteration - read_in <= _RECENT
+            dataset: read_in for dataset, read_in in self._read_in.items() if iteration - read_in <= RECENT
         }
         training = {
             dataset: reading for dataset, reading in self._readings.items() if dataset in self._read_in
@@ -104,7 +104,7 @@ class LoadingTimes:
         # A script may create a new dataset for each epoch.
         needs_new_data = all(reading.has_ended or not reading.batches for reading in training.values())
         last = self._readings.get(self._read_last)
-        has_trained_lately = iteration - self._trained_in <= _RECENT
+        has_trained_lately = iteration - self._trained_in <= RECENT
         if last and not last.has_ended and needs_new_data and has_trained_lately:
             training[self._read_last] = last
         self._read_in |= dict.fromkeys(self._readings, iteration)
