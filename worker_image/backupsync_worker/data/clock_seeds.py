@@ -4,9 +4,9 @@ Such a seed looks like one that a person has chosen, so only the code can tell t
 """
 
 import ast
+import functools
 import re
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -19,14 +19,18 @@ _WIDE_BITS: Final = 27
 
 def program_reduces_clock() -> bool:
     """Whether one of the program's modules has an expression such as `int(time.time()) % 1000`."""
-    for namespace in map(attributes_of, list(sys.modules.values())):
-        if is_library(namespace):
-            continue
-        with suppress(OSError, SyntaxError, ValueError, RecursionError):
-            source = Path(namespace["__file__"]).read_text(encoding="utf-8")
-            if _CLOCK_CALL.search(source) and any(map(_reduces_clock, ast.walk(ast.parse(source)))):
-                return True
-    return False
+    namespaces = map(attributes_of, list(sys.modules.values()))
+    files = (namespace["__file__"] for namespace in namespaces if not is_library(namespace))
+    return any(map(_file_reduces_clock, files))
+
+
+@functools.cache
+def _file_reduces_clock(file: str) -> bool:
+    try:
+        source = Path(file).read_text(encoding="utf-8")
+        return bool(_CLOCK_CALL.search(source)) and any(map(_reduces_clock, ast.walk(ast.parse(source))))
+    except (OSError, SyntaxError, ValueError, RecursionError):  # such as a compiled module
+        return False
 
 
 def _reduces_clock(node: ast.AST) -> bool:
