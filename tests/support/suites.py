@@ -47,7 +47,7 @@ REPOSITORY_CHECKS = ("docs", "layout", "versions")
 """Any change can break the tests in these folders, so CI runs their slow tests for every commit too."""
 DATA_COMPARISON = "worker/tensors/test_same_as_dataloader.py"
 """A fault in reading the data trains the wrong model in silence, so CI always runs its slow tests."""
-JOB_FIXTURES = {"jobs", "module_jobs"}
+JOB_FIXTURES = {"jobs", "module_jobs", "spawn"}
 PROCESS_MARKERS = {"integration", "parity"}
 FAST_SECONDS = 0.2
 """With the tests up to this duration, `make test` leaves a third of its five minutes on a slow machine."""

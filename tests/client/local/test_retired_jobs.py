@@ -112,6 +112,7 @@ def test_nothing_is_started_or_changed(state, line):
     assert contents(state) == before
 
 
+@pytest.mark.integration
 def test_the_python_api_does_not_resume_a_job():
     spec = {"program": {"script": "train.py", "ddp": True, "resumes": True}, "aggregation": {"workers": 2}}
     with pytest.raises(BackupSyncError, match=r"(?s)job train: has a chief.*replace=True.*CHANGELOG"):
