@@ -140,6 +140,9 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     standby: bool | UnsetType = UNSET
     """In a DDP job whose ranks restart inside their pods, whether this worker starts even its first ranks
     only when the aggregator tells it to, instead of at once."""
+    program_copies: str | UnsetType = UNSET
+    """In a DDP job whose ranks can restart, the directory in which all of them keep the job's version of the
+    program. Its name changes when the user resumes the job, and its parent is the job's own."""
     run_directory: str | UnsetType = UNSET
     """A temporary directory that a local job's processes share, as for lock files, and that is removed after
     the run. It is set with an `output_file`."""

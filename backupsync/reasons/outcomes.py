@@ -75,7 +75,8 @@ PROGRAM_DIFFERS = groups.FAILED.declare(
     "The program [was edited](failures.md#an-edited-program) while the job ran, so its new workers were "
     "turned away, and too few others were left to train. Workers with [other frozen "
     "parameters](../advanced/gpus.md#large-frozen-models) are turned away too, even after a resume. The job "
-    "has written a checkpoint.",
+    "has written a checkpoint. In a DDP job, a restarted rank has read a changed file that [cannot be "
+    "restored](ddp.md#edited-code).",
     remedy="The message names what differs. Restore the frozen parameters, and undo an edit unless the job "
     f"should go on with it. {_RESUME}",
 )

@@ -22,9 +22,10 @@ PROGRAM_CHANGED = groups.PROGRAM_WARNINGS.declare(
 )
 PROGRAM_EDITED = groups.PROGRAM_WARNINGS.declare(
     "ProgramEdited",
-    "The ConfigMap with the script of a DDP job has changed while the job trains. A restart would run the "
-    "new version in all workers, so the job no longer replaces stragglers.",
-    remedy="Make sure that the new version can resume the job, because an eviction still restarts it.",
+    "A file that the script of a DDP job has opened itself, such as its configuration, has changed while the "
+    "job trains. Unlike a module, it [cannot be restored](ddp.md#edited-code), so a restart would fail the "
+    "job, and it no longer replaces stragglers.",
+    remedy="Undo the change, or suspend and resume the job if it should train with the new version.",
 )
 OPTIMIZER_IGNORED = groups.PROGRAM_WARNINGS.declare(
     "OptimizerIgnored",

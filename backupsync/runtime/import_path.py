@@ -57,8 +57,13 @@ def prepend_import_path(directory: Path | str) -> None:
     rest.sort(key=lambda place: place not in given)
     sys.path[:] = [program, *rest]
     _programs.add(program)
+    forget_shadowed_modules([program, *given])
+
+
+def forget_shadowed_modules(directories: list[str]) -> None:
+    """Drop each standard module that only BackupSync has loaded, if the directories have one of its name."""
     for name in _SHADOWABLE & sys.modules.keys():
-        if _is_found_in(name, [program, *given]):
+        if _is_found_in(name, directories):
             del sys.modules[name]
 
 

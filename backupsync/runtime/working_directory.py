@@ -42,6 +42,11 @@ def _require_earlier_files(directory: Path) -> None:
         )
 
 
+def has_own_version(launch: WorkerLaunch) -> bool:
+    """Whether the ranks of a DDP job have fixed the version of its program, so that edits must not count."""
+    return bool(launch.program_copies) and is_dir(Path(str(launch.program_copies)))
+
+
 def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
     """Copy or link the user's program into the worker's working directory, if it has one, and change to it.
 
@@ -57,7 +62,8 @@ def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
             _require_earlier_files(directory)
         (directory / OWN_DIRECTORY).mkdir(parents=True, exist_ok=True)
         if launch.upload:
-            copy_project(program, directory / OWN_DIRECTORY, launch.upload)
+            if not has_own_version(launch):
+                copy_project(program, directory / OWN_DIRECTORY, launch.upload)
             program = directory.resolve()
         else:
             link_program(program, directory.resolve())

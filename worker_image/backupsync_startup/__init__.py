@@ -5,11 +5,24 @@ starts. Every program pays for that, which is why this package imports only modu
 """
 
 import os
+import sys
 
 
 def install() -> None:
-    """If `BACKUPSYNC_OBSERVE` is set, arrange to measure the script's training once torch is imported."""
+    """If `BACKUPSYNC_OBSERVE` is set, arrange to measure the script's training once torch is imported.
+
+    In a child that multiprocessing starts for a DDP job's rank, arrange to run the job's version of the code.
+    """
+    if "BACKUPSYNC_OWN_VERSION" in os.environ and _is_multiprocessing_child():
+        from backupsync_worker.runtime.own_version.program import start_in_child  # noqa: PLC0415
+
+        start_in_child()
     if "BACKUPSYNC_OBSERVE" in os.environ:
         from backupsync_startup.observation import observe_after_import  # noqa: PLC0415
 
         observe_after_import()
+
+
+def _is_multiprocessing_child() -> bool:
+    command = " ".join(sys.orig_argv)
+    return "from multiprocessing.spawn " in command or "from multiprocessing.forkserver " in command

@@ -83,6 +83,7 @@ def _reconcile_ddp(draft: PlanBuilder) -> None:
         outcome = ddp_failures.check_failures(draft)
         if outcome is None:
             _run(draft, _DDP_STEPS)
+    ddp_shutdown.note_suspension_by_user(draft)
     if outcome is not None:
         ddp_shutdown.finish(draft, outcome)
     if draft.finished:

@@ -55,7 +55,7 @@ class Fact(Enum):
     OTHER_VERSION = auto()
     """The image has a version of BackupSync that does not fit the job."""
     OTHER_PROGRAM = auto()
-    """The aggregator has refused a worker whose files or frozen parameters differ from the job's."""
+    """A worker was refused, because its files or frozen parameters differ from the job's."""
     OTHER_MODEL = auto()
     """The aggregator has refused a worker whose model has other tensors than the job's."""
     RESOURCE_UNAVAILABLE = auto()

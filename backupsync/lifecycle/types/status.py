@@ -461,6 +461,8 @@ class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     stop_requests: int = 0
     """How often a DDP job's ranks were asked to stop after their current step, so that a slow worker could be
     replaced. The count also identifies the latest request."""
+    suspended_by_user: bool = False
+    """Whether the spec has suspended the DDP job, which then resumes with the current version of its code."""
     replacement: Replacement | None = None
     downtime: Downtime | None = None
     """The period in which the DDP job is not training, from a restart until the next iteration; None at any

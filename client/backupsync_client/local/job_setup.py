@@ -360,7 +360,7 @@ def _resume(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
     if status.phase in FINISHED or status.scripts is not None:
         status = reopen(status)
         directory.write_status(status)
-    elif status.active and not job.spec.is_ddp:  # the engine was killed, so the planner sees no resume
+    elif status.active:  # the engine was killed, so the planner sees no resume
         status = allow_other_program(status)
         directory.write_status(status)
     return PreparedJob(directory=directory, settings=settings, resumed_from=status, changes=changed_fields)

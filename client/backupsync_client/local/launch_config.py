@@ -217,7 +217,7 @@ class LaunchBuilder:
         assert isinstance(launch, WorkerLaunch)
         launch = msgspec.structs.replace(launch, rendezvous=f"127.0.0.1:{port}", machine_gpus=count)
         return ProcessConfig(
-            with_supervision(launch, job.spec, status),
+            with_supervision(launch, job.spec, status, str(self._directory.program_copies / launch.uid)),
             log,
             {**os.environ, **visible, termination_message.VARIABLE: str(message)},
             role=DDP_WORKER,

@@ -165,6 +165,8 @@ class JobDirectory:
         self.logs = self.path / "logs"
         self.ports = self.path / "ports"
         self.checkpoints = self.path / "checkpoints"
+        self.program_copies = self.path / "program"
+        """The directory in which a DDP job keeps its version of the code."""
         self.lock = JobLock(self.path / "lock")
 
     @property

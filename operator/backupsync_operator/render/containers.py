@@ -160,7 +160,7 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
         launch = structs.replace(launch, upload=context.uid, working_directory=names.WORKING_DIRECTORY)
     if context.job.spec.is_ddp and context.job.spec.checkpoint.resume_from:
         launch = structs.replace(launch, resume=True)
-    return context.kind.complete_launch(launch, context.status)
+    return context.kind.complete_launch(launch, context.status, context.uid)
 
 
 def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]) -> AggregatorLaunch:

@@ -10,6 +10,7 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
 from backupsync.lifecycle.roles.ddp.supervisors import with_supervision
 from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec import BackupSyncJob
 
 
@@ -34,8 +35,11 @@ class JobKind:
         """
         return {}
 
-    def complete_launch(self, launch: WorkerLaunch, status: JobStatus) -> WorkerLaunch:  # noqa: ARG002
-        """Return a worker's launch configuration with the settings that this kind of job adds."""
+    def complete_launch(self, launch: WorkerLaunch, status: JobStatus, uid: str) -> WorkerLaunch:  # noqa: ARG002
+        """Return a worker's launch configuration with the settings that this kind of job adds.
+
+        `uid` is the job's own, also if it continues an earlier job.
+        """
         return launch
 
     def complete_worker(self, replica: ReplicaId, spec: dict[str, Any]) -> None:
@@ -65,7 +69,7 @@ class _DdpJob(JobKind):
         """
         return {} if saves_on_sigterm(self._job.spec, status) else {"karpenter.sh/do-not-disrupt": "true"}
 
-    def complete_launch(self, launch: WorkerLaunch, status: JobStatus) -> WorkerLaunch:
+    def complete_launch(self, launch: WorkerLaunch, status: JobStatus, uid: str) -> WorkerLaunch:
         name = self._job.metadata.name
         launch = structs.replace(
             launch,
@@ -73,7 +77,8 @@ class _DdpJob(JobKind):
             rendezvous_host=names.rendezvous_host(self._namespace, name),
             working_directory=self._place.directory,
         )
-        return with_supervision(launch, self._job.spec, status)
+        copies = f"{self._place.directory}/{OWN_DIRECTORY}/program/{uid}"
+        return with_supervision(launch, self._job.spec, status, copies)
 
     def complete_worker(self, replica: ReplicaId, spec: dict[str, Any]) -> None:
         """Give a DDP worker's pod a DNS name under the workers' Service, and adjust its checkpoint volume.

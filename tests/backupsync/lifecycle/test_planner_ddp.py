@@ -335,6 +335,21 @@ def test_a_job_that_has_not_trained_since_its_start_is_suspended(was_preempted):
     assert (world.status.phase, world.events("SuspendRefused")) == ("Suspended", [])
 
 
+@pytest.mark.parametrize(("by_user", "by_queue"), [(True, False), (False, True), (True, True)])
+def test_only_a_job_that_its_user_has_suspended_takes_up_edited_code(by_user, by_queue):
+    world = new_job(resumes=True).up()
+    if by_queue:
+        world.held, world.evicted = "preempted", True
+        world.settle()
+    world.policy["suspend"] = by_user
+    world.settle()
+    world.policy["suspend"] = False
+    world.settle()
+    world.held, world.evicted = "", False
+    world.settle()
+    assert (world.status.phase, attempts(world), world.status.resumes) == ("Running", [2, 2, 2], by_user)
+
+
 def test_a_failed_local_job_can_be_run_again():
     world = new_job(pods=False).up()
     world.oom(world.worker(0))

@@ -221,7 +221,7 @@ def test_restarted_ddp_workers_that_cannot_load_the_script_point_to_the_config_m
     assert (TYPO in message, "ConfigMap code may have changed" in message) == (True, is_replacement)
 
 
-def test_a_ddp_job_with_an_edited_script_does_not_restart_for_a_straggler():
+def test_a_ddp_job_with_an_edited_configuration_does_not_restart_for_a_straggler():
     def ddp_job(**sizes) -> World:
         world = World(**sizes)
         world.sections = {"program": {"script": "train.py", "ddp": True, "resumes": True}, "training": {}}

@@ -1,5 +1,6 @@
 """The program's files are edited while its job trains."""
 
+import json
 import shutil
 from pathlib import Path
 
@@ -20,16 +21,39 @@ EDITS = [
         "x, y = batch", "x, y = bacth", "the job's program: it has a different version of tiny.py", id="loss"
     ),
 ]
-TRAINS_WITH_DDP = """
-import time, torch
+RESUMES = """
+import json, os, pathlib, time, torch, torch.distributed as dist
+from project import data
 
-torch.distributed.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-while True:
-    model(torch.ones(1)).backward()
-    optimizer.step()
-    time.sleep(0.02)
+SCRIPT = 1
+state = pathlib.Path(__file__).with_name("state.txt")
+
+
+class Examples(torch.utils.data.Dataset):
+    def __len__(self):
+        return 1
+
+    def __getitem__(self, _):
+        return SCRIPT, data.VALUE
+
+
+if __name__ == "__main__":
+    json.loads(pathlib.Path("config.json").read_text())
+    resumed = state.exists()
+    if resumed:
+        import resuming
+    [loaded] = torch.utils.data.DataLoader(Examples(), None, num_workers=1, multiprocessing_context="CONTEXT")
+    dist.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    state.touch()
+    while not resumed:
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        assert not os.path.exists("crash")
+        time.sleep(0.02)
+    result = pathlib.Path(data.__file__).with_name(f"result-{dist.get_rank()}")
+    result.write_text(str([SCRIPT, data.VALUE, resuming.VALUE, *loaded]))
 """
 LOOKS_BESIDE_ITSELF = """
 import pathlib, sys, time
@@ -110,16 +134,79 @@ def test_a_running_script_still_finds_the_files_of_an_edited_config_map(job, kin
     assert (job.directory / "found").read_text() == "22", job.explain()
 
 
-def test_a_ddp_job_warns_when_its_config_map_is_edited(job):
-    publish(job.directory, "..2026_01", {"train.py": TRAINS_WITH_DDP})
+def write_project(job, version: int, context: str = "fork") -> None:
+    files = {
+        "train.py": RESUMES.replace("SCRIPT = 1", f"SCRIPT = {version}").replace("CONTEXT", context),
+        "project/__init__.py": "",
+        "project/data.py": f"VALUE = {version}",
+        "resuming.py": f"VALUE = {version}",
+    }
+    (job.directory / "project").mkdir(exist_ok=True)
+    for name, text in files.items():
+        (job.directory / name).write_text(text)
+
+
+def start_resuming(job, *options: str, workers: int = 1, **program: str) -> None:
+    (job.directory / "config.json").write_text("1")
     spec = {
-        "program": {"script": "train.py", "ddp": True},
-        "aggregation": {"workers": 2, "backupWorkers": 0},
+        "program": (program or {"script": "train.py"}) | {"ddp": True, "resumes": True},
+        "aggregation": {"workers": workers, "backupWorkers": 0},
         "training": {},
     }
     job.manifest.write_text(yaml.safe_dump(job_document({"name": job.name}, spec)))
-    job.start()
-    job.wait(lambda: job.iteration > 5)
+    job.start(*options).wait(lambda: job.iteration > 2)
+
+
+def versions_used(job) -> list[set[int]]:
+    """Wait for the job's success, and return the versions of the code that each rank has run."""
+    assert job.finish() == 0, job.explain()
+    return [set(json.loads(file.read_text())) for file in job.directory.glob("project/result-*")]
+
+
+def test_ranks_that_restart_after_an_edit_run_the_jobs_own_version(job):
+    write_project(job, 1, "forkserver")
+    start_resuming(job)
+    write_project(job, 22, "forkserver")
+    (job.directory / "crash").touch()
+    assert versions_used(job) == [{1}]
+    assert job.status.ranks[0].attempts == 2
     assert "ProgramEdited" not in job.status.remarked
-    publish(job.directory, "..2026_02", {"train.py": "import tiem"})
+
+
+def test_a_new_worker_runs_the_jobs_own_module_although_it_was_deleted(job):
+    write_project(job, 1)
+    start_resuming(job, "--standalone", workers=2, module="train")
+    write_project(job, 22)
+    (job.directory / "train.py").unlink()
+    job.kill(job.worker_pid(1))
+    assert versions_used(job) == [{1}, {1}]
+
+
+@pytest.mark.parametrize("stop", ["Ctrl-C", "suspension"])
+def test_a_ddp_job_that_its_user_resumes_runs_the_edited_code(job, stop):
+    write_project(job, 1)
+    start_resuming(job)
+    write_project(job, 22)
+    if stop == "Ctrl-C":
+        job.interrupt()
+        job.finish()
+        job.start()
+    else:
+        job.call("suspend", job.name, "--local")
+        job.wait(lambda: job.status.phase == "Suspended")
+        job.call("resume", job.name, "--local")
+    assert versions_used(job) == [{22}]
+
+
+def test_ranks_do_not_restart_with_an_edited_configuration(job):
+    write_project(job, 1)
+    start_resuming(job)
+    (job.directory / "config.json").write_text("2")
     job.wait(lambda: "ProgramEdited" in job.status.remarked)
+    (job.directory / "crash").touch()
+    assert job.finish() == 1
+    (failed,) = (condition for condition in job.status.conditions if condition.type == "Failed")
+    assert failed.reason == "ProgramDiffers"
+    assert mentions(failed.message, "config.json", "undo the change", "--resume")
+    job.start("--resume")
+    assert versions_used(job) == [{1}]

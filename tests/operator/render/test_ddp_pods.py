@@ -128,6 +128,17 @@ def with_workers(*members, replacement=None):
     return JobStatus(members=members, group=WorkerGroup(replacement=replacement))
 
 
+def test_workers_that_can_restart_share_their_version_of_the_program_until_the_job_is_resumed():
+    def copies(worker, resumes):
+        context = context_of(with_ddp("ReadWriteMany", resumes=True), status=JobStatus(resumes=resumes))
+        launch = environment(pod(context, worker), WorkerLaunch)
+        return launch.program_copies.removeprefix(launch.working_directory)
+
+    assert copies(FIRST, 0) == copies(SECOND, 0) == "/.backupsync/program/u-1/0"
+    assert copies(FIRST, 1) == "/.backupsync/program/u-1/1"
+    assert not environment(render(SECOND, with_ddp()), WorkerLaunch).program_copies
+
+
 def test_only_a_pod_that_joins_older_ones_waits_for_its_start():
     spec = with_ddp("ReadWriteMany", resumes=True)
     for supervised in (False, True):

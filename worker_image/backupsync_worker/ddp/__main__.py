@@ -3,14 +3,13 @@
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 
 import backupsync
 from backupsync.errors import ProgramError
-from backupsync.file_status import exists
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.crash_output import enable_crash_reports
 from backupsync.runtime.termination_message import LOST_PEER
@@ -19,6 +18,7 @@ from backupsync_worker.ddp.launch.one_machine import explain_missing_gpu, presen
 from backupsync_worker.ddp.launch.rank_files import RankFiles
 from backupsync_worker.ddp.start import in_job, run_script
 from backupsync_worker.ddp.stopping.rank_stop import RankStop
+from backupsync_worker.runtime.own_version.program import OwnVersion, Program
 from backupsync_worker.runtime.program_errors import trim_traceback
 
 
@@ -37,9 +37,12 @@ def main(files: RankFiles) -> None:
         present_one_node()
     with ExitStack() as stack:
         try:
-            stack.enter_context(in_job(launch, RankStop(files.stop, rank), files.refuse))
+            version = OwnVersion(_program_of(launch), files.refuse) if launch.program_copies else None
+            stack.enter_context(in_job(launch, RankStop(files.stop, rank), files.refuse, version))
+            if version is not None:
+                version.start_rank(is_first=rank == 0)
             with _refusing_unknown_names():
-                _run(launch)
+                _run(launch, version)
         except BaseException as error:
             succeeded = isinstance(error, SystemExit) and error.code in (None, 0)
             if not succeeded and os.getpid() == pid:
@@ -71,14 +74,35 @@ def _refusing_unknown_names() -> Iterator[None]:
         raise refusal.with_traceback(error.__traceback__) from None
 
 
-def _run(launch: WorkerLaunch) -> None:
+def _script_of(launch: WorkerLaunch) -> str | None:
+    """Return the script's path, which is relative if the working directory has it; None for a module."""
+    script = launch.parsed_job.spec.program.script
+    if script is None:
+        return None
+    path = Path(launch.program_directory, script)
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return script if path.samefile(script) else str(path)
+    return script if Path(launch.program_directory).samefile(".") else str(path)
+
+
+def _program_of(launch: WorkerLaunch) -> Program:
+    script = _script_of(launch)
+    return Program(
+        copies=str(launch.program_copies),
+        directory=str(Path(launch.program_directory)),
+        script=script and os.path.normpath(Path(script).absolute()),
+        module=launch.parsed_job.spec.program.module,
+        working_directory=str(Path.cwd()),
+    )
+
+
+def _run(launch: WorkerLaunch, version: OwnVersion | None) -> None:
     program = launch.parsed_job.spec.program
     directory = Path(launch.program_directory)
     argv = program.argv or ()
-    if program.script is not None:
-        path = directory / program.script
-        is_here = exists(Path(program.script)) and path.samefile(program.script)
-        run_script(program.script if is_here else str(path), argv, module=False)
+    if (script := _script_of(launch)) is not None:
+        source = None if version is None else version.own_source(Path(script).absolute())
+        run_script(script, argv, module=False, source=source)
         return
     if not directory.samefile("."):  # the module may be beside a manifest in another directory
         sys.path.insert(0, str(directory))

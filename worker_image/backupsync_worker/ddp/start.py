@@ -33,12 +33,12 @@ from backupsync.wire.ddp_messages import Done, Heartbeat, Position
 from backupsync.wire.messages import Outcome, Timing
 from backupsync_worker.ddp.connection import Connection, Credentials, say
 from backupsync_worker.ddp.launch.one_machine import watch_claimed_ranks
-from backupsync_worker.ddp.launch.program_edits import ProgramEdits
 from backupsync_worker.ddp.launch.rdma_check import rdma_warning, use_tcp_if_rdma_must_fail
 from backupsync_worker.ddp.measurement.flight_recorder import own_rank
 from backupsync_worker.ddp.measurement.heartbeat import RankMonitor
 from backupsync_worker.ddp.measurement.host_times import HostTimes
 from backupsync_worker.ddp.stopping.rank_stop import Activity, RankStop, has_handler
+from backupsync_worker.runtime.own_version.program import OwnVersion
 from backupsync_worker.runtime.script_launch import advising_module
 from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
 from backupsync_worker.training.slowness_injection import SlownessInjector
@@ -299,17 +299,18 @@ class Rank:
 
 
 @contextmanager
-def in_job(launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoReturn]) -> Iterator[None]:
+def in_job(
+    launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoReturn], version: OwnVersion | None
+) -> Iterator[None]:
     """Run the block, which runs the user's script, as one rank of a BackupSync DDP job.
 
     This installs the hooks in torch and connects to the aggregator, and sends the last reports afterwards.
     `stop` handles requests to stop this rank, and is told of the end of each step. `refuse` fails the job
-    with a message. Raises BackupSyncError.
+    with a message. `version` is that of a job whose ranks can restart. Raises BackupSyncError.
     """
     spec = launch.parsed_job.spec
     aggregation = spec.aggregation
     must_check_handler = bool(spec.program.saves_on_sigterm)
-    edits = ProgramEdits(launch.program_directory)
 
     def end_step(completed: int) -> None:
         nonlocal must_check_handler
@@ -317,8 +318,10 @@ def in_job(launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoRetur
             must_check_handler = False
             if not has_handler(signal.SIGTERM):
                 this_rank.connection.warn(_no_handler(rank))
-        if edited := edits.find():
-            this_rank.connection.warn(edited)
+        if version is not None:
+            version.end_step()
+            if rank == 0 and (edited := version.find_edit()):
+                this_rank.connection.warn(edited)
         stop.end_step(completed)
 
     rank = int(os.environ["RANK"])
@@ -414,8 +417,11 @@ def _export(metrics: WorkerMetrics, done: Done) -> None:
     metrics.computed(Timing(compute, done.other, 0.0, done.cpu, done.run_queue, done.throttled))
 
 
-def run_script(target: str, argv: Sequence[str], *, module: bool) -> None:
-    """Run `python TARGET ARGV` or `python -m TARGET ARGV` in this process."""
+def run_script(target: str, argv: Sequence[str], *, module: bool, source: bytes | None = None) -> None:
+    """Run `python TARGET ARGV` or `python -m TARGET ARGV` in this process.
+
+    A script's `source`, if given, runs in place of its file's.
+    """
     sys.argv = [target, *argv]
     if module:
         prepend_import_path(Path.cwd())
@@ -430,4 +436,4 @@ def run_script(target: str, argv: Sequence[str], *, module: bool) -> None:
     main.__loader__ = SourceFileLoader("__main__", str(path))
     vars(main)["__builtins__"] = sys.modules["builtins"]
     with advising_module(path):
-        exec(compile(path.read_bytes(), path, "exec"), vars(main))  # noqa: S102
+        exec(compile(path.read_bytes() if source is None else source, path, "exec"), vars(main))  # noqa: S102

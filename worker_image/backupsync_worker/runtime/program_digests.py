@@ -9,7 +9,7 @@ import os
 import re
 import sys
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -91,19 +91,19 @@ class ProgramFiles:
         """
         self._directory = Path(directory).resolve()
         self._packages = user_packages(entrypoint)
-        on_exec = self._on_exec
-        on_open = self._on_open
-        on_write = self._on_write
+        handlers = self._handlers()
 
         def audit(event: str, arguments: tuple[Any, ...]) -> None:
-            if event == "exec":
-                on_exec(*arguments)
-            elif event == "open":
-                on_open(*arguments)
-            elif event == "os.rename":
-                on_write(arguments[1])
+            if event in handlers:
+                handlers[event](*arguments)
 
         Patch.PROGRAM_FILES.add_hook(sys.addaudithook, audit)
+
+    def _handlers(self) -> dict[str, Callable[..., None]]:
+        return {"exec": self._on_exec, "open": self._on_open, "os.rename": self._on_rename}
+
+    def _on_rename(self, _source: Any, target: Any, *_: Any) -> None:
+        self._on_write(target)
 
     def _on_exec(self, code: Any) -> None:
         file = getattr(code, "co_filename", "")
@@ -119,20 +119,23 @@ class ProgramFiles:
                 self._record(Path(file).absolute(), is_code=False)
 
     def _on_write(self, file: Any) -> None:
-        """Report a file as an output of the program, which may therefore differ between workers.
-
-        That holds for code only if it is generated before it is used. A later change of it is an edit.
-        """
         if not _is_configuration(file):
             return
         is_code = str(file).endswith(".py")
         with suppress(OSError, ValueError):
-            name = self._name_of(Path(file).absolute(), is_code=is_code)
-            if name is None or name in self._written or (is_code and name in self._hashed):
-                return
-            if name in self._hashed or len(self.digests) < _SHARED_SLOTS:
-                self._written.add(name)
-                self._append(name, None)
+            if (name := self._name_of(Path(file).absolute(), is_code=is_code)) is not None:
+                self._note_output(name, is_code=is_code)
+
+    def _note_output(self, name: str, *, is_code: bool) -> None:
+        """Report a file as an output of the program, which may therefore differ between workers.
+
+        That holds for code only if it is generated before it is used. A later change of it is an edit.
+        """
+        if name in self._written or (is_code and name in self._hashed):
+            return
+        if name in self._hashed or len(self.digests) < _SHARED_SLOTS:
+            self._written.add(name)
+            self._append(name, None)
 
     def _record(self, path: Path, *, is_code: bool) -> None:
         name = self._name_of(path, is_code=is_code)
@@ -143,7 +146,10 @@ class ProgramFiles:
             return
         if is_file(path) and (is_code or path.stat().st_size <= _LARGEST_BYTES):
             self._hashed.add(name)
-            self._append(name, hashlib.sha256(path.read_bytes()).digest())
+            self._note_digest(path, name, hashlib.sha256(path.read_bytes()).digest(), is_code=is_code)
+
+    def _note_digest(self, path: Path, name: str, digest: bytes, *, is_code: bool) -> None:  # noqa: ARG002
+        self._append(name, digest)
 
     def _append(self, name: str, digest: bytes | None) -> None:
         self.digests.append((name.encode(errors="replace").decode()[-_MAX_NAME_LENGTH:], digest))

@@ -432,6 +432,8 @@ def _exit_failure(replica: Replica) -> _Failure:
         return _Failure(
             worker, f"{who} {STOPPED_WITH_OTHERS}", consequence=_LOST_CONNECTION, time=math.inf, counts=False
         )
+    if Fact.OTHER_PROGRAM in replica.facts:
+        return _Failure(worker, f"{who} failed: {describe_exit(replica)}", "crash", reasons.PROGRAM_DIFFERS)
     if replica.exit is ExitKind.ASKED:
         return _Failure(worker, f"{who} was terminated externally (SIGTERM)", counts=False)
     reason = (

@@ -7,7 +7,12 @@ from backupsync.control_api import JobOutcome
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.job.completion import POD_DRAIN_SECONDS, clean_up
 from backupsync.lifecycle.job.conditions import forward_warnings
-from backupsync.lifecycle.job.suspension import end_suspension, finish_suspending, request_suspension
+from backupsync.lifecycle.job.suspension import (
+    allow_other_program,
+    end_suspension,
+    finish_suspending,
+    request_suspension,
+)
 from backupsync.lifecycle.kinds.ddp.failed_saves import STEPS_MAY_BE_LOST, report_overdue_save
 from backupsync.lifecycle.roles.aggregator import can_restart
 from backupsync.lifecycle.roles.aggregator_desired_state import report_outcome, send_desired
@@ -164,13 +169,23 @@ SUSPENSION: Final = SuspensionSteps(
 )
 
 
+def note_suspension_by_user(draft: PlanBuilder) -> None:
+    """Record that a DDP job is halted because its spec says so, and not only because its queue holds it."""
+    if draft.status.halt and draft.spec.run_policy.suspend:
+        update_group(draft, suspended_by_user=True)
+
+
 def resume(draft: PlanBuilder) -> None:
     """Resume a suspended DDP job.
 
     Its count of restarts is reset only if the user had stopped the job and has started it again by hand.
+    After that or the user's suspension it takes up edited code, but not after a mere preemption.
     """
     if draft.status.phase != "Suspended":
         return
+    if draft.status.halt == "Stopped" or draft.status.group.suspended_by_user:
+        draft.status = allow_other_program(draft.status)
+        update_group(draft, suspended_by_user=False)
     if draft.status.halt == "Stopped":
         update_group(draft, restarts=0, interruptions=0, crashes=())
         draft.remove_remark(reasons.SAVE_FAILED)

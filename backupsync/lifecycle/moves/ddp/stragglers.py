@@ -80,7 +80,7 @@ def _why_not_now(draft: PlanBuilder) -> str:
     if slow_workers > 1 and slow_workers >= restarts_left(draft):
         return f"moving {slow_workers} workers one at a time would use up spec.runPolicy.backoffLimit"
     if reasons.PROGRAM_EDITED in draft.status.remarked:
-        return "they would then run the edited script, which may not work"
+        return "they could not start again, because a file that the script reads was edited"
     is_moving = group.replacement is not None
     return "a worker has to leave its node first" if is_moving and _current(draft) is None else ""
 

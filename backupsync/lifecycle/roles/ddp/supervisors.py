@@ -16,17 +16,21 @@ from backupsync.runtime.exit_codes import ExitKind, kind_of
 from backupsync.spec import JobSpec
 
 
-def with_supervision(launch: WorkerLaunch, spec: JobSpec, status: JobStatus) -> WorkerLaunch:
+def with_supervision(
+    launch: WorkerLaunch, spec: JobSpec, status: JobStatus, own_directory: str
+) -> WorkerLaunch:
     """Return a DDP worker's launch settings, with the flags for restarting ranks inside its pod.
 
     They say whether the pod runs a supervisor that outlives the ranks, and whether that waits for an order
-    before it first starts them. Without `program.resumes`, `launch` is unchanged.
+    before it first starts them. The job's version of the program is kept below `own_directory`, which all
+    its workers share. Without `program.resumes`, `launch` is unchanged.
     """
     if not spec.program.resumes:
         return launch
     pod = ReplicaId("worker", launch.rank, launch.attempt)
     standby = any(worker.id == pod and worker.supervised for worker in status.workers)
-    return structs.replace(launch, supervised=True, standby=standby)
+    copies = f"{own_directory}/{status.resumes}"
+    return structs.replace(launch, supervised=True, standby=standby, program_copies=copies)
 
 
 def relaying_aggregator(draft: PlanBuilder) -> AggregatorStatus | None:

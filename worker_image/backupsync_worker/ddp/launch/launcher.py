@@ -23,6 +23,7 @@ from backupsync.launch_config import OBSERVE_VARIABLE, WORKER_VARIABLE, WorkerLa
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
 from backupsync.runtime.termination_message import write_termination_message
+from backupsync.runtime.working_directory import has_own_version
 from backupsync.spec import JobSpec, ProgramSpec
 from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.launch.agent import POLL_SECONDS, Agent
@@ -55,7 +56,8 @@ def _run_worker(launch: WorkerLaunch, output: SavedOutput) -> int:
     logs.configure(launch.log_format, "worker", job=launch.job, rank=launch.rank, attempt=launch.attempt)
     setproctitle(f"backupsync worker {launch.job} {launch.rank}")
     spec = launch.parsed_job.spec
-    if missing := _missing_program(spec.program, Path(launch.program_directory).absolute()):
+    missing = _missing_program(spec.program, Path(launch.program_directory).absolute())
+    if missing and not has_own_version(launch):
         return _fail(Exit.BAD_INPUT, missing)
     if launch.standby and (problem := _gpu_problem_in_child(spec, launch)):
         return _fail(Exit.NO_GPU, problem)
