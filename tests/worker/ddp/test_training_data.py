@@ -153,6 +153,12 @@ def test_a_look_at_the_first_batch_is_no_epoch(script):
     script.assert_skips_from_the_second_pass()
 
 
+def test_a_new_loop_in_every_step_is_not_skipped_and_gets_a_cause(script):
+    loader = distributed()[0]
+    script.train(next(iter(loader)) for _ in range(STEPS))
+    script.assert_never_skips("loop over a DataLoader")
+
+
 def test_stored_batches_are_not_skipped(script):
     script.train(itertools.islice(itertools.cycle(distributed()[0]), 2 * STEPS))
     assert script.passes.endswith("+-----")

@@ -17,7 +17,7 @@ from backupsync_worker.ddp.measurement.loading_times import RECENT
 from backupsync_worker.ddp.reporter import Reporter
 from backupsync_worker.ddp.samplers import Sampling, sampling_of
 
-_NO_LOADER: Final = "the script does not fetch a batch from a DataLoader for each step"
+_NO_LOADER: Final = "the script does not fetch each step's batch in a loop over a DataLoader"
 _REPEATED: Final = "an epoch of the training loader repeats the order of the one before"
 _UNKNOWN: Final = Sampling("the training loader or its sampler is of an unknown kind")
 
@@ -57,6 +57,8 @@ class TrainingData:
         self._epochs: WeakKeyDictionary[object, _Epoch] = WeakKeyDictionary()
         """The current epoch of each loader's iterator."""
         self._recent: set[_Epoch] = set()
+        self._fed_in: int | None = None
+        """The last iteration that a loader was known to feed, or else the first one."""
         self._last_orders: dict[int, Hashable] = {}
         """The order of the latest trained epoch by the dataset's length, as a script may load it again."""
 
@@ -86,14 +88,17 @@ class TrainingData:
         """Return whether the data of the backward pass that begins now allows skipping it."""
         if self.is_trusted:
             return Verdict(is_fair=True)
+        iteration = self._reporter.iteration
         epochs = self._in_use()
-        if not epochs:
-            return Verdict(is_fair=False, flaw=_NO_LOADER)
         feeding = [epoch.sampling for epoch in epochs if epoch.feeds]
+        if feeding or self._fed_in is None:
+            self._fed_in = iteration
+        if not epochs or iteration - self._fed_in > RECENT:
+            return Verdict(is_fair=False, flaw=_NO_LOADER)
         flaw = max((sampling.flaw for sampling in feeding), default="")
         if flaw or not feeding:
             return Verdict(is_fair=False, flaw=flaw)
-        iteration = self._reporter.iteration  # a loader that has only just begun may feed this pass
+        # A loader that has only just begun may feed this pass too.
         is_fair = not any(epoch.sampling.flaw for epoch in epochs if epoch.fetched_in == iteration)
         return Verdict(is_fair, dataset_length=max(sampling.size for sampling in feeding))
 
