@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forked_python
 import pytest
 import torch
 from message_facts import mentions
@@ -242,9 +243,13 @@ dist.destroy_process_group()
 
 
 @pytest.mark.parametrize("backups", [0, 1])
-def test_ranks_that_read_the_same_part_are_refused_unless_they_are_only_observed(tmp_path, backups):
+def test_ranks_that_read_the_same_part_are_refused_unless_they_are_only_observed(
+    tmp_path, fork_server, backups
+):
     (tmp_path / "train.py").write_text(TAKES_RANK_0)
     options = ["-m", "backupsync.ddp", f"--backup-workers={backups}", "--script-shuffles"]
-    result = run(tmp_path, *TORCHRUN, "--nproc-per-node=2", *options, "train.py")
+    command = [*TORCHRUN, "--nproc-per-node=2", *options, "train.py"]
+    environment = os.environ | RANK_VARIABLES
+    result = forked_python.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert bool(result.returncode) == bool(backups), result.stderr
     assert mentions(result.stderr, "ranks 0 and 1", "same examples", "get_rank()") == bool(backups)
