@@ -125,6 +125,9 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     working_directory: str | UnsetType = UNSET
     """The directory in which the user's script runs in a pod. It is set if the job uses DDP, or if the
     code was uploaded."""
+    gathers_files: bool | UnsetType = UNSET
+    """In a DDP job, whether only worker 0's working directory is on a volume, so that it fetches the files of
+    the others when the script has succeeded."""
     upload: str | UnsetType = UNSET
     """Identifies the user's uploaded project, which is in `program_directory`. The script runs from a copy in
     `working_directory`."""

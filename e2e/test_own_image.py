@@ -61,8 +61,9 @@ def test_a_script_trains_in_an_image_without_backupsync(ns: Namespace, cli: Cli)
     job.wait_until_succeeded()
     assert job.status["images"]["worker"] == bases.TORCH
     assert "backupsync-operator" in job.status["images"]["installer"]
-    (fetched,) = cli("get-files", job.name, "-o", "json").json
-    result = json.loads((cli.folder / job.name / fetched["path"]).read_text())
+    fetched = cli("get-files", job.name, "-o", "json").json
+    assert [file["path"] for file in fetched] == ["from-worker-1/result.json", "result.json"]
+    result = json.loads((cli.folder / job.name / "result.json").read_text())
     assert result["loss"] < 0.01
     assert Path(result["torch"]).is_relative_to("/usr/lib/python3/dist-packages")
     log = cli("logs", job.name, "--rank", "0").out

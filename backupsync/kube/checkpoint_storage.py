@@ -131,6 +131,13 @@ def can_share(job: BackupSyncJob, place: CheckpointLocation, role: Role) -> bool
     return place.kind == "Store"
 
 
+def gathers_files(job: BackupSyncJob) -> bool:
+    """Whether only worker 0 of a DDP job mounts its volume, so that the others' files are copied there."""
+    place = checkpoint_location(job, "")
+    has_several_workers = job.spec.is_ddp and job.spec.aggregation.total > 1
+    return has_several_workers and place.durable and not can_share(job, place, "worker")
+
+
 def aggregator_storage(job: BackupSyncJob) -> SharedStorage:
     """Return what the manifest says about whether other nodes can reach the aggregator's files."""
     place = aggregator_location(job, "")

@@ -222,6 +222,13 @@ DDP_WORKER_LOST = groups.FAILED.declare(
     "A worker of a DDP job was deleted, evicted, killed or silent, and the workers could not be restarted.",
     remedy="If the script resumes from its own checkpoints, set `spec.program.resumes`.",
 )
+FILES_NOT_COPIED = groups.FAILED.declare(
+    "FilesNotCopied",
+    "The script of a DDP job has finished, but the files of some workers have not reached the volume of "
+    "worker 0, because it is full, or a pod was lost. The pods that still have files stay for ten minutes.",
+    remedy="Run `backupsync get-files` in that time. For the next job, raise `spec.checkpoint.storage` if "
+    "the volume was full, or use a `ReadWriteMany` volume, which needs no copy.",
+)
 RANK_HUNG = groups.FAILED.declare(
     "RankHung",
     "The ranks of a DDP job waited for the rank that the message names, until their process group's timeout "

@@ -42,6 +42,8 @@ class Exit(IntEnum):
     """EX_OSERR: the user's code hung, so the worker reported its stack and exited."""
     NO_GPU = 72
     """EX_OSFILE: the pod was given a GPU that torch cannot use. Another node may have a usable one."""
+    NOT_COPIED = 74
+    """EX_IOERR: a DDP worker's script has succeeded, but files have not reached the volume of worker 0."""
     RESTART = 75
     """EX_TEMPFAIL: a worker's process must be restarted without replacing its pod, or an aggregator exits
     while the job continues."""

@@ -28,6 +28,9 @@ subdirectory that would exceed it, such as a dataset, is linked as a whole."""
 NEW_ATTEMPT: Final = "this worker starts the ranks of attempt %d"
 """The line that a DDP worker logs when it restarts its ranks inside the same pod, which separates their
 output from that before the restart. The number rises with each restart."""
+FILES_WAIT_SECONDS: Final = 600.0
+"""How long the pod of a DDP worker stays for `get-files` if its files could not be copied to worker 0's
+volume. It holds its GPUs meanwhile."""
 
 _log = logging.getLogger(__name__)
 
@@ -85,6 +88,11 @@ def saved_output_paths(directory: str, uid: str, rank: int, attempt: int) -> tup
     """
     path = f"{directory}/{OWN_DIRECTORY}/logs/{uid}/worker-{rank}-{attempt}.log"
     return f"{path}.1", path
+
+
+def collision_directory(worker: int) -> str:
+    """Return the subdirectory for those files of a DDP worker whose names an earlier worker's files have."""
+    return f"from-worker-{worker}"
 
 
 def warn_of_lost_files(launch: WorkerLaunch) -> None:

@@ -120,7 +120,8 @@ class CheckpointSpec(SpecModel):
     volume_claim_template: dict[str, Any] | None = None
     """On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints. Use it
     instead of `storage` to choose a StorageClass or access modes. In a DDP job, the claim holds the working
-    directory of worker 0, or with ReadWriteMany of all workers."""
+    directory of worker 0, to which the other workers' files are copied at the end, or with ReadWriteMany that
+    of all workers."""
     run_directory: str | None = Field(default=None, max_length=63, pattern=r"^[a-z0-9][a-z0-9-]*$")
     """In a DDP job, the name of the working directory on the checkpoint volume; by default the job's UID, or
     `resumeFrom`. `submit --replace` sets it to the earlier job's, and `backupsync checkpoints` lists the

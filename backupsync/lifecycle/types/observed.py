@@ -226,6 +226,8 @@ class Observed(Struct, frozen=True, kw_only=True):
     losing: str = ""
     """Why the job's existing checkpoints will be lost although its spec asks for durable storage, for example
     because its PVC is being deleted. Normally empty."""
+    gathers_files: bool = False
+    """Whether the files of a DDP job's workers must be copied to the volume of worker 0."""
     resume_advice: str = ""
     """Advice on how to resume the job from its checkpoint, which is added to the message if the job fails.
     Empty if the job cannot be resumed, and in a local run."""

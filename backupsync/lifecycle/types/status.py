@@ -428,6 +428,9 @@ class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     finished: tuple[int, ...] = ()
     """The ranks of the DDP workers whose script has returned by itself, without being terminated, even if
     their pods still run. Losing such a pod does not restart the job."""
+    unconfirmed: tuple[int, ...] = ()
+    """In a DDP job that copies its workers' files to one volume, the ranks in `succeeded` whose worker has
+    not exited with 0, which would show that its part of the copy is complete."""
     reported: str = ""
     """The reason of the event that was emitted for the DDP job's current hang, so that it is not repeated;
     empty if there is none."""

@@ -2150,8 +2150,8 @@ spec:
                     description: >-
                       On a cluster, the PersistentVolumeClaim (metadata and spec) to create for the checkpoints.
                       Use it instead of `storage` to choose a StorageClass or access modes. In a DDP job,
-                      the claim holds the working directory of worker 0, or with ReadWriteMany of all
-                      workers.
+                      the claim holds the working directory of worker 0, to which the other workers' files
+                      are copied at the end, or with ReadWriteMany that of all workers.
                     type: object
                     properties:
                       metadata:

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from backupsync.control_api import AggregatorStatus
 from backupsync.kube import names, pod_status
-from backupsync.kube.checkpoint_storage import CheckpointLocation, training_uid
+from backupsync.kube.checkpoint_storage import CheckpointLocation, gathers_files, training_uid
 from backupsync.launch_config import control_token
 from backupsync.lifecycle.roles.aggregator import overdue_seconds
 from backupsync.lifecycle.types import JobStatus, Observed, ReplicaId
@@ -149,6 +149,7 @@ class JobObserver:
             durable=place.durable,
             place=place.message,
             losing=self._checkpoint_loss(record, place),
+            gathers_files=gathers_files(context.job),
             resume_advice=resume_advice(context),
             rejections=record.rejections + grant.rejections,
             namespace=self._namespaces.observe(record.key),

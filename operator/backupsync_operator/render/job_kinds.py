@@ -2,10 +2,10 @@
 
 from typing import Any, ClassVar
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import CheckpointLocation, can_share
+from backupsync.kube.checkpoint_storage import CheckpointLocation, can_share, gathers_files
 from backupsync.launch_config import WorkerLaunch
 from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
 from backupsync.lifecycle.roles.ddp.supervisors import with_supervision
@@ -76,6 +76,7 @@ class _DdpJob(JobKind):
             rendezvous=names.rendezvous(self._namespace, name, launch.attempt),
             rendezvous_host=names.rendezvous_host(self._namespace, name),
             working_directory=self._place.directory,
+            gathers_files=gathers_files(self._job) or UNSET,
         )
         copies = f"{self._place.directory}/{OWN_DIRECTORY}/program/{uid}"
         return with_supervision(launch, self._job.spec, status, copies)

@@ -8,6 +8,7 @@ from message_facts import mentions
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import requested_size
 from backupsync.kube.cluster_backend import cluster_backend, storage_problems
+from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Backend, resolved_job
 
@@ -169,5 +170,17 @@ def test_a_default_volume_that_is_refused_says_what_to_set(run, refusal):
             message = await cluster.until("the advice", advice)
         assert mentions(message, "default volume", "30Gi", "spec.checkpoint.storage", "spec.checkpoint.path")
         assert not cluster.running_pods()
+
+    run(body)
+
+
+def test_a_ddp_job_fails_if_its_workers_files_do_not_reach_the_default_volume(run):
+    async def body(cluster):
+        async with cluster.operator(**INSTALLED):
+            await cluster.api.put("backupsyncjobs", job(**DDP))
+            await cluster.until("the job runs", lambda: cluster.state() == "Running")
+            await cluster.kubelet.exit("digits-worker-0-1", Exit.NOT_COPIED, "worker 1: the volume is full")
+            await cluster.until("the job fails", lambda: cluster.state() == "Failed")
+        assert cluster.condition("Failed")["reason"] == "FilesNotCopied"
 
     run(body)

@@ -72,6 +72,23 @@ def test_the_access_mode_decides_who_mounts_the_claim(mode, mounted):
 
 
 @pytest.mark.parametrize(
+    ("spec", "gathers"),
+    [
+        (with_ddp("ReadWriteOnce"), True),
+        (with_ddp("ReadWriteOncePod"), True),
+        (with_ddp("ReadWriteOnce") | {"aggregation": {"workers": 1, "backupWorkers": 0}}, False),
+        (with_ddp("ReadWriteMany"), False),
+        (with_ddp(), False),
+        (on_volume(nfs={"server": "files", "path": "/"}), False),
+        (on_volume(emptyDir={}) | {"program": with_ddp()["program"]}, False),
+    ],
+)
+def test_files_are_copied_only_to_a_volume_that_the_other_workers_do_not_mount(spec, gathers):
+    launches = [environment(render(replica, spec), WorkerLaunch) for replica in (FIRST, SECOND)]
+    assert [bool(launch.gathers_files) for launch in launches] == [gathers] * 2
+
+
+@pytest.mark.parametrize(
     "spec", [with_ddp(resumes=True), with_ddp("ReadWriteOnce", resumes=True), on_volume(emptyDir={})]
 )
 def test_resuming_needs_a_shared_volume(spec):

@@ -64,6 +64,7 @@ class World:
         self.stuck: dict[tuple[str, int], tuple[str, str]] = {}
         """(role, rank) whose pods stay pending, and why."""
         self.shared_storage = False
+        self.gathers_files = False
         self.placeholders: dict[int, Placeholder] = {}
         self.room = 1000
         """How many placeholders fit on other nodes."""
@@ -91,6 +92,7 @@ class World:
             removed=self.removed,
             placeholders=tuple(self.placeholders.values()),
             shared_storage=self.shared_storage,
+            gathers_files=self.gathers_files,
             aggregator=answer,
             stop_requested=self.stop_requested,
             held=self.held,

@@ -8,6 +8,7 @@ from backupsync import reasons
 from backupsync.control_api import JobOutcome
 from backupsync.formatting import format_ranks
 from backupsync.lifecycle.kinds.ddp.failed_saves import expect_no_save
+from backupsync.lifecycle.kinds.ddp.gathered_files import check_copy, may_lack_files
 from backupsync.lifecycle.kinds.ddp.in_place import track_unanswering_workers, waits_in_old_pod
 from backupsync.lifecycle.kinds.ddp.restart_refunds import REFUND_SECONDS, REPEATED_CRASHES, remember_crash
 from backupsync.lifecycle.moves.ddp.leaving_nodes import move_during_restart
@@ -88,11 +89,13 @@ def check_success(draft: PlanBuilder) -> JobOutcome | None:
     members = draft.status.members
     has_started = not draft.status.group.awaits_start  # until then, an exit belongs to an earlier attempt
     replicas = current_attempts(draft).values() if has_started else ()
-    succeeded = set(draft.status.group.succeeded)
-    succeeded.update(replica.id.rank for replica in replicas if _has_succeeded(replica))
-    succeeded.update(_track_finished_workers(draft))
-    update_group(draft, succeeded=tuple(sorted(succeeded)))
-    if members and len(succeeded) == len(members):
+    group = draft.status.group
+    confirmed = set(group.succeeded) - set(group.unconfirmed)
+    confirmed.update(replica.id.rank for replica in replicas if _has_succeeded(replica))
+    succeeded = confirmed.union(group.succeeded, _track_finished_workers(draft))
+    unconfirmed = succeeded - confirmed if draft.observed.gathers_files else set()
+    update_group(draft, succeeded=tuple(sorted(succeeded)), unconfirmed=tuple(sorted(unconfirmed)))
+    if members and len(succeeded) == len(members) and not may_lack_files(draft):
         return JobOutcome("Succeeded", reasons.COMPLETED, "the script finished on all workers")
     return None
 
@@ -114,8 +117,9 @@ def _track_finished_workers(draft: PlanBuilder) -> Iterator[int]:
     running = {member.rank: member for _, member in hangs.running_workers(draft)}
     finished = set(draft.status.group.finished)
     finished.update(rank for rank, member in running.items() if member.finished)
-    update_group(draft, finished=tuple(sorted(finished)))
     attempts = current_attempts(draft)
+    finished.update(rank for rank, replica in attempts.items() if replica.exit_code == Exit.NOT_COPIED)
+    update_group(draft, finished=tuple(sorted(finished)))
     for member in draft.status.members:
         if member.rank not in finished:
             continue
@@ -146,8 +150,10 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     all_failures = list(_failures(draft))
     first = min(all_failures, key=lambda failure: (failure.consequence, failure.time), default=None)
     first = (_overdue_hang(draft) or _stalled_restart(draft)) if first is None else _root_cause(draft, first)
+    if first is None:
+        return check_copy(draft)
     # Only the failure of a rank has a time, and may have been caused by another worker.
-    if first is None or (first.time and _wait_for_other_workers(draft, first)):
+    if first.time and _wait_for_other_workers(draft, first):
         return None
     first = _with_possible_edit(draft, first)
     replica = None
@@ -334,14 +340,16 @@ def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
     if not first.consequence:
         return first
     what = "timed out while it waited for" if rank_failure.timed_out else "lost its connection to"
-    running = [rank for rank, worker in current_attempts(draft).items() if worker.phase != "Exited"]
+    finished = {*draft.status.group.succeeded, *draft.status.group.finished}
+    alive = {rank for rank, worker in current_attempts(draft).items() if worker.phase != "Exited"}
+    running = alive - finished  # a worker whose script has finished may wait for the copy of its files
     parts = [f"rank {rank_failure.rank} {what} another rank"]
     if hang is not None:
         parts.append(hang.message)
     if running:
         parts.append(f"workers that were still running: {format_ranks(running)}")
-    if draft.status.group.succeeded:
-        parts.append(f"workers that had already finished: {format_ranks(draft.status.group.succeeded)}")
+    if finished:
+        parts.append(f"workers that had already finished: {format_ranks(finished)}")
     parts.append(rank_failure.describe())
     return first._replace(worker=None, message="; ".join(filter(None, parts)))
 

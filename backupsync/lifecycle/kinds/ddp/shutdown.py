@@ -14,6 +14,7 @@ from backupsync.lifecycle.job.suspension import (
     request_suspension,
 )
 from backupsync.lifecycle.kinds.ddp.failed_saves import STEPS_MAY_BE_LOST, report_overdue_save
+from backupsync.lifecycle.kinds.ddp.gathered_files import awaits_download
 from backupsync.lifecycle.roles.aggregator import can_restart
 from backupsync.lifecycle.roles.aggregator_desired_state import report_outcome, send_desired
 from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
@@ -74,6 +75,9 @@ def stop_finished(draft: PlanBuilder) -> None:
     if desired is not None and desired.outcome is None:  # a deadline has passed
         failed = next(c for c in draft.status.conditions if c.type == "Failed")
         report_outcome(draft, JobOutcome("Failed", failed.reason, failed.message))
+    if awaits_download(draft):
+        draft.note("the workers stay, so that `backupsync get-files` can download their files")
+        return
     if draft.observed.uses_pods and draft.spec.run_policy.clean_pod_policy == "Running":
         _end_pods(draft)
     if not draft.observed.uses_pods or draft.spec.run_policy.clean_pod_policy != "None":

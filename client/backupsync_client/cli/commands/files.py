@@ -35,8 +35,8 @@ def files(
 ) -> None:
     """List the files that a job's script has written on a cluster.
 
-    In a DDP job, they are in the working directory of worker 0. For other jobs, this lists the checkpoint
-    directory.
+    In a DDP job, they are in the working directory of worker 0, which gets the other workers' files at the
+    end. For other jobs, this lists the checkpoint directory.
     """
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -34,6 +34,7 @@ from backupsync.runtime.termination_message import (
     write_termination_message,
 )
 from backupsync.spec import JobSpec
+from backupsync_worker.ddp.gathering.roles import role_of
 from backupsync_worker.ddp.launch import leftovers
 from backupsync_worker.ddp.launch.rank_files import RankFiles
 from backupsync_worker.ddp.launch.rendezvous import Rendezvous
@@ -90,6 +91,7 @@ class Agent(LocalElasticAgent):
         self._script_saves = bool(spec.program.saves_on_sigterm)
         self._script_resumes = bool(spec.program.resumes)
         self._exit_code: int | None = None
+        self._copy = role_of(launch)
 
     def request_stop(self, *, interrupt: bool = False) -> None:
         """Ask for the ranks of all workers to be stopped with a signal. It does not wait for that.
@@ -111,10 +113,13 @@ class Agent(LocalElasticAgent):
     def exit_code(self) -> int | None:
         """Return the worker's exit code once its ranks have ended or it was told to stop.
 
-        Return None if the ranks could not be started.
+        Return None if the ranks could not be started. If files were not copied, also report why.
         """
         if self._exit_code is None and self._stop_time:
             return Exit.RESTART
+        if self._exit_code == Exit.SUCCESS and self._copy is not None and self._copy.problem:
+            write_termination_message(self._copy.problem)
+            return Exit.NOT_COPIED
         return self._exit_code
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
@@ -125,6 +130,8 @@ class Agent(LocalElasticAgent):
 
     def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:
         pids = {worker.global_rank: worker.id for worker in worker_group.workers}
+        if self._copy is not None:
+            self._copy.begin(worker_group.store)
         with _killed_afterwards(pids.values(), self._files.directory):
             agreement = StopAgreement(worker_group.store, self._files.stop, self._rank, self._nodes, pids)
             codes = self._wait(pids, agreement)
@@ -142,9 +149,14 @@ class Agent(LocalElasticAgent):
     def _exit_barrier(self) -> None:
         """Replace torchrun's exit barrier, so that only worker 0 waits for the other workers to finish.
 
-        Worker 0 hosts torch's rendezvous store. The others exit at once, and free their GPUs.
+        Worker 0 hosts torch's rendezvous store. The others exit at once, and free their GPUs. If files
+        must be copied to worker 0's volume, that copy is the barrier.
         """
         store: Any = self.get_worker_group().store
+        if self._copy is not None:
+            if self._exit_code == Exit.SUCCESS:
+                self._copy.finish(store)
+            return
         keys = [f"backupsync/finished/{rank}" for rank in range(self._nodes)]
         with suppress(RuntimeError):  # a worker is gone, which the planner handles
             store.set(keys[self._rank], "1")

@@ -34,7 +34,8 @@ _NOTICE_FAILURE_SECONDS: Final = 3 * _POLL_SECONDS
 agents see the failure in one of their next polls. torch logs a stack trace in each agent that still polls a
 closed store."""
 _CALLED_OFF: Final = "called off"
-_FAILED_KEY: Final = "backupsync/stop/failed"
+FAILED_KEY: Final = "backupsync/stop/failed"
+"""Set in torch's store once the script of any worker has failed or was stopped."""
 
 
 class _AbandonedError(Exception):
@@ -216,13 +217,13 @@ class StopAgreement:
 
     def _wait_until(self, condition: Callable[[], bool], poll_seconds: float = _FAST_POLL_SECONDS) -> None:
         while not condition():
-            if self._store.check([_FAILED_KEY]) or self._leaving.wait(poll_seconds):
+            if self._store.check([FAILED_KEY]) or self._leaving.wait(poll_seconds):
                 raise _AbandonedError
 
     def _withdraw(self) -> None:
         """If this worker's ranks have ended, say so in torch's store, so that no agent waits for them."""
         if self._has_failed:
-            self._store.set(_FAILED_KEY, "1")
+            self._store.set(FAILED_KEY, "1")
             if self._worker == 0:
                 time.sleep(_NOTICE_FAILURE_SECONDS)
         elif self._leaving.is_set() and self.signal is None:
