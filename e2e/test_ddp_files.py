@@ -8,7 +8,7 @@ import torch.distributed.checkpoint as dcp
 
 from backupsync.kube import names
 from support.cli import Cli
-from support.job import Job, alive
+from support.job import Job, alive, rank_of
 from support.namespace import Namespace
 
 pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore:torch.distributed is")]
@@ -78,5 +78,5 @@ def test_after_a_failed_copy_the_checkpoint_is_completed_from_the_waiting_pod(
     assert failed["reason"] == "FilesNotCopied"
     for part in ("worker 1", "Permission denied", "get-files train"):
         assert part in failed["message"]
-    assert [pod["metadata"]["name"] for pod in filter(alive, job.pods("worker"))] == ["train-worker-1-1"]
+    job.wait(lambda: list(map(rank_of, filter(alive, job.pods("worker")))) == [1], failure=lambda: False)
     assert_downloads_whole(cli, cli.folder / "got")

@@ -1,5 +1,6 @@
 """Lists and downloads the files on a job's volume, such as those that its script has written."""
 
+import filecmp
 import io
 import os
 import re
@@ -9,13 +10,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePosixPath
-from typing import IO, Final
+from typing import IO, Final, NamedTuple
 
 import msgspec
 
+from backupsync import reasons
 from backupsync.checkpoints.layout import UID_PATTERN
 from backupsync.kube.checkpoint_storage import checkpoint_location, resume_uid, run_uid
-from backupsync.runtime.working_directory import OWN_DIRECTORY
+from backupsync.runtime.working_directory import OWN_DIRECTORY, collision_directory
 from backupsync.upload.working_copy import COPY_LOG
 from backupsync_client.cluster.checkpoint_volume import (
     CONTAINER,
@@ -26,11 +28,11 @@ from backupsync_client.cluster.checkpoint_volume import (
     temporary_reader,
 )
 from backupsync_client.cluster.connection import Connection
-from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid
+from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid, NotFound
 from backupsync_client.cluster.existing_files import DownloadLog, require_replaceable
 from backupsync_client.cluster.pod_exec import CommandOutput
 from backupsync_client.cluster.pods import is_running, list_pods
-from backupsync_client.cluster.types import File
+from backupsync_client.cluster.types import File, job_of
 from backupsync_client.cluster.watch import find_job
 
 _CHUNK: Final = 1 << 20
@@ -38,7 +40,8 @@ _INVALID_ON_WINDOWS: Final = re.compile(r'(?i)[\\:*?"<>|]|[. ]$|^(con|prn|aux|nu
 """Matches the file names that Windows rejects, or reads as another directory, a drive or a device."""
 # Runs in the pod. For each file it prints a line of JSON and, if asked to send, the content and a line that
 # says whether the file changed meanwhile. Unchanged copies of uploaded files are left out, and so are links
-# that leave the directory, as to the program.
+# that leave the directory, as to the program. `which` is "this" directory, the "newest" run below it, or a
+# "part" of the job's files, in which a pattern need not match.
 FILES_SCRIPT: Final = (
     f"{FIND_RUNS}\nOWN, COPY_LOG, CHUNK = {OWN_DIRECTORY!r}, {COPY_LOG!r}, {_CHUNK}"
     r"""
@@ -65,7 +68,7 @@ def selects(pattern, name):
     pattern = os.path.normpath(pattern)
     exact = pattern == "." or (name + "/").startswith(pattern + "/")
     return exact or fnmatch.fnmatchcase(name, pattern) or fnmatch.fnmatchcase(name, pattern + "/*")
-for pattern in wanted:
+for pattern in wanted if which != "part" else ():
     if not any(selects(pattern, name) for name in names):
         sys.exit(f"{pattern}: no such file; `backupsync files JOB` lists the files that the job has written")
 for name in sorted(name for name in names if any(selects(pattern, name) for pattern in wanted or ["."])):
@@ -96,6 +99,25 @@ class _Origin(msgspec.Struct):
     directory: str = ""
 
 
+class _Source(NamedTuple):
+    """A directory in a running container, and the UID of the run whose files it has."""
+
+    pod: str
+    container: str
+    directory: str
+    run: str | None
+    """None for a deleted job, whose files are in the newest run below the directory."""
+
+
+class _Request(NamedTuple):
+    """The arguments of `read_files` that apply to each source."""
+
+    paths: Sequence[str]
+    out: Path | None
+    overwrite: bool
+    has_several_sources: bool
+
+
 def read_files(
     connection: Connection,
     name: str,
@@ -110,20 +132,91 @@ def read_files(
     `paths` selects files or directories by relative path or glob pattern; if it is empty, all are selected.
     `image` overrides the image of the temporary pod that mounts the volume, if one is needed.
     """
-    with _volume(connection, name, image) as (pod, container, directory, run):
-        which = "newest" if run is None else "this"
-        command = ["python3", "-c", FILES_SCRIPT, directory, which, "list" if out is None else "send", *paths]
+    workers = _waiting_workers(connection, name)
+    request = _Request(paths, out, overwrite, bool(workers))
+    if not workers:
+        return _read_volume(connection, name, image, request)
+    apart: list[File] = []
+    errors = []
+    for worker, source in workers.items():  # first, as their pods end soon, and the volume may be unreadable
         try:
-            with CommandOutput(connection, connection.namespace, pod, container, command) as output:
-                stream = io.BufferedReader(output, _CHUNK)
-                files = list(receive(stream, out, run, overwrite=overwrite))
-                output.finish()
-                return files
+            apart += _read(connection, source, request, f"{collision_directory(worker)}/")
+        except ClusterError as error:
+            errors.append(error)
+    run = next(iter(workers.values())).run
+    files = _merge(_read_volume(connection, name, image, request), apart, request, run)
+    if errors:
+        raise errors[0]
+    if paths and not files:
+        raise NotFound(f"{paths[0]}: no such file; `backupsync files {name}` lists the job's files")
+    return files
+
+
+def _waiting_workers(connection: Connection, name: str) -> dict[int, _Source]:
+    """Return, by rank, the workers of a failed job that wait because their files are not on its volume."""
+    job = find_job(connection, name)
+    if job is None or reasons.FILES_NOT_COPIED not in (
+        condition.reason for condition in job_of(job).conditions
+    ):
+        return {}
+    directory = checkpoint_location(parse_job(job), run_uid(job)).directory
+    return {
+        replica.rank: _Source(pod["metadata"]["name"], replica.role, directory, resume_uid(job))
+        for replica, pod in list_pods(connection, connection.namespace, name, job["metadata"]["uid"])
+        if replica.role == "worker" and replica.rank and is_running(replica, pod)
+    }
+
+
+def _read_volume(connection: Connection, name: str, image: str | None, request: _Request) -> list[File]:
+    with _volume(connection, name, image) as source:
+        try:
+            return _read(connection, source, request)
         except ClusterError:
-            if container == CONTAINER or _is_running(connection, name, pod):
+            if source.container == CONTAINER or _is_running(connection, name, source.pod):
                 raise
-    # The pod ended, but its volume may remain.
-    return read_files(connection, name, paths, out, image, overwrite=overwrite)
+    return _read_volume(connection, name, image, request)  # the pod ended, but its volume may remain
+
+
+def _read(connection: Connection, source: _Source, request: _Request, prefix: str = "") -> list[File]:
+    which = "newest" if source.run is None else "this"
+    if request.has_several_sources:
+        which = "part"
+    action = "list" if request.out is None else "send"
+    command = ["python3", "-c", FILES_SCRIPT, source.directory, which, action, *request.paths]
+    with CommandOutput(connection, connection.namespace, source.pod, source.container, command) as output:
+        stream = io.BufferedReader(output, _CHUNK)
+        files = list(receive(stream, request.out, source.run, overwrite=request.overwrite, prefix=prefix))
+        output.finish()
+    return files
+
+
+def _merge(on_volume: list[File], apart: list[File], request: _Request, run: str | None) -> list[File]:
+    """Move the files of waiting workers out of their own directories, as the copy to the volume would have.
+
+    A file stays `apart` if its name is taken, and is dropped if an equal file has taken it.
+    """
+    out = request.out
+    saver = None if out is None else _FileSaver(out, request.overwrite)
+    files = {file.path: file for file in on_volume}
+    folders = {str(parent) for path in files for parent in PurePosixPath(path).parents}
+    for file in apart:
+        path = file.path.partition("/")[2]
+        parents = set(map(str, PurePosixPath(path).parents))
+        if path not in files and path not in folders and parents.isdisjoint(files):
+            if saver is not None:
+                saver.move(file.path, path, run)
+            files[path] = msgspec.structs.replace(file, path=path)
+            folders |= parents
+        elif out is not None and path in files and filecmp.cmp(out / path, out / file.path, shallow=False):
+            (out / file.path).unlink()
+            files.pop(file.path, None)
+        else:
+            files[file.path] = file
+    if out is not None:
+        for folder in {(out / file.path).parent for file in apart}:
+            with suppress(OSError):  # it is not empty
+                os.removedirs(folder)
+    return [files[path] for path in sorted(files)]
 
 
 def _is_running(connection: Connection, job: str, name: str) -> bool:
@@ -132,33 +225,31 @@ def _is_running(connection: Connection, job: str, name: str) -> bool:
 
 
 @contextmanager
-def _volume(
-    connection: Connection, name: str, image: str | None
-) -> Iterator[tuple[str, str, str, str | None]]:
-    """Yield the pod, container and directory in which to read a job's files, and the UID of its run.
+def _volume(connection: Connection, name: str, image: str | None) -> Iterator[_Source]:
+    """Yield the place at which to read the files on a job's volume.
 
-    That UID is None for a deleted job, whose files are in the newest run below the directory. `image`
-    overrides the image of the temporary pod that mounts the volume, if one is needed.
+    `image` overrides the image of the temporary pod that mounts the volume, if one is needed.
     """
     if (job := find_job(connection, name)) is None:
         deleted_job, place, image = retained_volume(connection, name, image)
         with temporary_reader(connection, deleted_job, place, image) as (pod, container):
-            yield pod, container, place.directory, None
+            yield _Source(pod, container, place.directory, None)
         return
     place = checkpoint_location(parse_job(job), run_uid(job))
     if place.kind == "Store":
         raise Invalid(f"job {name}: has no volume; its files are in {place.directory}")
     with pod_with_checkpoints(connection, job, place, image) as (pod, container):
-        yield pod, container, place.directory, resume_uid(job)
+        yield _Source(pod, container, place.directory, resume_uid(job))
 
 
 def receive(
-    stream: IO[bytes], out: Path | None, run: str | None = None, *, overwrite: bool = False
+    stream: IO[bytes], out: Path | None, run: str | None = None, *, overwrite: bool = False, prefix: str = ""
 ) -> Iterator[File]:
     """Parse the stream of files that `FILES_SCRIPT` sends from a pod, and yield an entry for each.
 
     Each file is saved below `out`. If `out` is None, the stream is only a listing, without contents.
     `run` is the UID of the files' run, by default the one after which their directory is named.
+    `prefix` is put before each path.
     """
     saver = None if out is None else _FileSaver(out, overwrite)
     written: dict[str, list[str]] = defaultdict(list)
@@ -169,6 +260,7 @@ def receive(
             directory = msgspec.json.decode(line, type=_Origin).directory
         except msgspec.MsgspecError as error:
             raise ClusterError(f"the list of files was truncated: {error}; try again") from error
+        file = msgspec.structs.replace(file, path=prefix + file.path)
         similar = written[unicodedata.normalize("NFD", file.path.casefold())]
         if run is None and re.fullmatch(UID_PATTERN, directory):
             run = directory
@@ -226,21 +318,34 @@ class _FileSaver:
                     changed = _read_content(stream, file, written.write)
                 if not os.path.lexists(target):
                     self._created.append(target)
-                elif not self._overwrite and not self._log.has(file.path, run):
-                    require_replaceable(target, part, run)
-                part.replace(target)
+                self._put(part, file.path, run)
             finally:
                 part.unlink(missing_ok=True)
-            self._log.add(file.path, run)
         except Conflict:
             for created in self._created:
                 created.unlink(missing_ok=True)
             raise
         except OSError as error:
-            raise ClusterError(
-                f"cannot write {target}: {error.strerror}; choose another directory"
-            ) from error
+            raise _cannot_write(target, error) from error
         return msgspec.structs.replace(file, changed=changed)
+
+    def move(self, saved_path: str, path: str, run: str | None) -> None:
+        """Give a saved file another path. Raises Conflict if a file there is not from `run`."""
+        try:
+            (self._out / path).parent.mkdir(parents=True, exist_ok=True)
+            self._put(self._out / saved_path, path, run)
+        except OSError as error:
+            raise _cannot_write(self._out / path, error) from error
+
+    def _put(self, content: Path, path: str, run: str | None) -> None:
+        if not self._overwrite and not self._log.has(path, run):
+            require_replaceable(self._out / path, content, run)
+        content.replace(self._out / path)
+        self._log.add(path, run)
+
+
+def _cannot_write(target: Path, error: OSError) -> ClusterError:
+    return ClusterError(f"cannot write {target}: {error.strerror}; choose another directory")
 
 
 def _checked_path(file: File) -> PurePosixPath:

@@ -2,21 +2,23 @@
 
 import io
 import os
+import shutil
 import subprocess
 import sys
+from contextlib import nullcontext
 
 import pytest
 from typer.testing import CliRunner
 
 from backupsync.kube.checkpoint_storage import checkpoint_location
 from backupsync_client.cli.app import app
-from backupsync_client.cluster import ClusterError, Conflict, Invalid, NotFound
+from backupsync_client.cluster import ClusterError, Conflict, Invalid, NotFound, files
 from backupsync_client.cluster.checkpoint_volume import RUNS_SCRIPT, parse_job, read_runs, reader_pod
 from backupsync_client.cluster.events import belongs_to_job
 from backupsync_client.cluster.files import FILES_SCRIPT, receive
 from backupsync_client.cluster.types import job_of
 
-from .cluster_objects import JOB, job_object
+from .cluster_objects import JOB, job_object, pod_object, pod_path
 
 WEIGHTS = os.urandom(3 << 19)
 
@@ -183,3 +185,76 @@ def test_what_a_ddp_job_does_not_keep_is_explained(client, fake, tmp_path):
 def test_the_events_of_every_role_belong_to_the_job(pod, belongs):
     event = {"involvedObject": {"kind": "Pod", "name": pod}}
     assert belongs_to_job(event, job_of(ddp_job("Running"))) is belongs
+
+
+def write(directory, texts):
+    for path, text in texts.items():
+        (directory / path).parent.mkdir(parents=True, exist_ok=True)
+        (directory / path).write_text(text)
+
+
+def contents(directory):
+    found = (file for file in directory.rglob("*") if file.is_file() and not file.name.startswith("."))
+    return {str(file.relative_to(directory)): file.read_text() for file in found}
+
+
+@pytest.fixture
+def pods(fake, tmp_path, monkeypatch):
+    """The directories of a job whose copy has failed: `reader` is its volume, and workers 1 and 2 wait."""
+    job = ddp_job("Failed", checkpoint={"storage": "1Gi"})
+    job["status"]["conditions"] = [{"type": "Failed", "status": "True", "reason": "FilesNotCopied"}]
+    fake.put(JOB, job)
+    for rank, state in enumerate(("terminated", "running", "running", "terminated")):
+        fake.put(pod_path(rank=rank), pod_object(rank=rank, state=state))
+    directories = {pod: tmp_path / pod for pod in ("reader", "digits-worker-1-1", "digits-worker-2-1")}
+    for rank, directory in enumerate(directories.values()):
+        write(directory, {f"out/part-{rank}": str(rank), "same": "equal", "log": f"of {rank}"})
+
+    class LocalOutput(io.BytesIO):
+        def __init__(self, _connection, _namespace, pod, _container, sent):
+            if not directories[pod].exists():
+                raise ClusterError(f"pod {pod}: the connection was lost")
+            self.result = script(directories[pod], *sent[4:])
+            super().__init__(self.result.stdout)
+
+        def finish(self):
+            assert self.result.returncode == 0, self.result.stderr
+
+    monkeypatch.setattr(files, "CommandOutput", LocalOutput)
+    monkeypatch.setattr(files, "pod_with_checkpoints", lambda *_: nullcontext(("reader", "reader")))
+    return list(directories.values())
+
+
+def test_after_a_failed_copy_the_waiting_workers_files_complete_those_of_the_volume(client, pods, tmp_path):
+    write(pods[1], {"out/new/a": "a"})
+    (pods[2] / "same").unlink()
+    write(pods[2], {"out/new": "a file", "same/b": "b"})
+    expected = {f"out/part-{rank}": str(rank) for rank in range(3)}
+    expected |= {"same": "equal", "log": "of 0", "out/new/a": "a", "from-worker-2/out/new": "a file"}
+    expected |= {"from-worker-1/log": "of 1", "from-worker-2/log": "of 2"}
+    expected |= {"from-worker-2/same/b": "b"}
+    for _ in range(2):
+        downloaded = client.get_files("digits", tmp_path / "got")
+        assert contents(tmp_path / "got") == expected
+        assert [file.path for file in downloaded] == sorted(expected)
+
+
+def test_a_pattern_needs_to_match_in_only_one_of_those_pods(client, pods):
+    assert [file.path for file in client.files("digits", ["*-2"])] == ["out/part-2"]
+    with pytest.raises(NotFound, match="part-3: no such file"):
+        client.files("digits", ["part-3"])
+
+
+@pytest.mark.parametrize(("lost", "saved"), [(0, "from-worker-2/out/part-2"), (1, "out/part-2")])
+def test_one_unreadable_pod_does_not_keep_back_the_files_of_the_others(client, pods, tmp_path, lost, saved):
+    shutil.rmtree(pods[lost])
+    with pytest.raises(ClusterError, match="the connection was lost"):
+        client.get_files("digits", tmp_path / "got")
+    assert contents(tmp_path / "got")[saved] == "2"
+
+
+def test_a_waiting_workers_file_does_not_replace_one_of_another_run(client, pods, tmp_path):
+    write(tmp_path / "got", {"out/part-1": "mine"})
+    with pytest.raises(Conflict, match="part-1: already exists"):
+        client.get_files("digits", tmp_path / "got")
+    assert contents(tmp_path / "got").items() >= {("out/part-1", "mine"), ("from-worker-1/out/part-1", "1")}
