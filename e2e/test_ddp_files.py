@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 import torch
-import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict_loader import load
 
 from backupsync.kube import names
 from support.cli import Cli
@@ -53,7 +53,7 @@ def assert_downloads_whole(cli: Cli, out: Path) -> None:
     assert [(out / path).read_text() for path in ("rank.txt", "from-worker-1/rank.txt")] == ["0", "1"]
     whole = torch.load(out / "whole.pt")
     loaded = {name: torch.zeros_like(tensor) for name, tensor in whole.items()}
-    dcp.load(loaded, checkpoint_id=out / "out", no_dist=True)
+    load(loaded, checkpoint_id=out / "out", no_dist=True)
     torch.testing.assert_close(loaded, whole, rtol=0, atol=0)
 
 
