@@ -168,3 +168,38 @@ if __name__ == "__main__":
     assert project.run() == "1 1"
     project.write({"train.py": script.replace("(1,", "(2,"), "statistics.py": "VALUE = 2"})
     assert project.run() == "1 1"
+
+
+def test_code_that_is_first_run_by_its_path_after_an_edit_does_not_fail_the_job(project):
+    script = "version.end_step(); os.system('cp edit a.py'); import runpy; runpy.run_path('a.py')"
+    project.write({"train.py": script, "a.py": "print(1)", "edit": "print(2)"})
+    assert project.run() == "2"
+
+
+def test_a_relative_import_path_stays_covered_when_the_caches_are_invalidated(project):
+    script = """
+import importlib
+sys.path.insert(0, "lib")
+import first
+importlib.invalidate_caches()
+import second
+"""
+    project.write({"train.py": script, "lib/first.py": "", "lib/second.py": "print(1)"})
+    assert project.run() == "1"
+    project.write({"lib/second.py": "print(2)"})
+    assert project.run() == "1"
+
+
+def test_another_program_runs_the_current_version_also_in_its_children(project):
+    other = """
+import multiprocessing, model
+
+if __name__ == "__main__":
+    multiprocessing.get_context("spawn").Process().start()
+print(model.VALUE)
+"""
+    script = "import model, subprocess; subprocess.run([sys.executable, 'other.py'])"
+    project.write({"train.py": script, "other.py": other, "model.py": "VALUE = 1"})
+    assert project.run() == "1\n1"
+    project.write({"model.py": "VALUE = 2"})
+    assert project.run() == "2\n2"

@@ -17,6 +17,8 @@ def install() -> None:
         from backupsync_worker.runtime.own_version.program import start_in_child  # noqa: PLC0415
 
         start_in_child()
+    else:  # another program runs the current code, and so must its children
+        os.environ.pop("BACKUPSYNC_OWN_VERSION", None)
     if "BACKUPSYNC_OBSERVE" in os.environ:
         from backupsync_startup.observation import observe_after_import  # noqa: PLC0415
 

@@ -102,14 +102,17 @@ class OwnVersion(ProgramFiles):
         for directory in self._program.import_directories():
             import_own_versions(directory, self.own_source)
 
-    def own_source(self, file: Path) -> bytes | None:
-        """Return the job's version of a source file that was edited or deleted; else None."""
+    def own_source(self, file: Path, *, uses_spare: bool = True) -> bytes | None:
+        """Return the job's version of a source file that was edited or deleted; else None.
+
+        Without `uses_spare`, a file that no process has used yet counts as it is now.
+        """
         name = self._name_of(file, is_code=True)
         if name is None:
             return None
         self._hashed.add(name)
         current = _read(file)
-        first = self._copies.read(_SPARE, name) if self._has_trained else None
+        first = self._copies.read(_SPARE, name) if uses_spare and self._has_trained else None
         if first is None:
             first = current
         own = self._copies.read(_SOURCE, name) if first is None else self._copies.keep(_SOURCE, name, first)
@@ -152,7 +155,10 @@ class OwnVersion(ProgramFiles):
     def _on_import(self, *_: object) -> None:
         """Cover the directories that the script has added to `sys.path`."""
         for place in sys.path:
-            if isinstance(place, str) and place not in self._known_places:
+            if not isinstance(place, str):
+                continue
+            # `importlib.invalidate_caches` drops the finders of relative paths.
+            if place not in self._known_places or place not in sys.path_importer_cache:
                 self._known_places.add(place)
                 with suppress(OSError, ValueError):
                     if is_user_file(Path(place).absolute()) and is_dir(Path(place)):
@@ -181,7 +187,7 @@ class OwnVersion(ProgramFiles):
         """Refuse a changed file that the script has opened or run by its path, instead of importing it."""
         super()._note_digest(path, name, digest, is_code=is_code)
         if is_code:
-            has_changed = self.own_source(path) is not None
+            has_changed = self.own_source(path, uses_spare=False) is not None
         elif self._has_trained and not self._copies.has(_DIGEST, name):
             return  # the script reads it only to resume, so it belongs to a checkpoint
         else:
