@@ -3,6 +3,7 @@
 import itertools
 import random
 import re
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -10,7 +11,7 @@ import pytest
 import torch
 from message_facts import mentions
 from tools import ROOT
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, TensorDataset
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from backupsync_worker.ddp import training_data
@@ -215,6 +216,37 @@ def test_the_trial_of_a_subclass_leaves_its_order_as_it_is(script):
         read += batch.tolist()
         script.step()
     assert read == expected
+    script.assert_skips_from_the_second_pass()
+
+
+@pytest.mark.integration
+def test_the_trial_of_a_subclass_calls_no_collective(script, monkeypatch):
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)  # the process group replaces it
+    epochs = []
+
+    class Communicates(DistributedSampler):
+        def __iter__(self):
+            torch.distributed.broadcast(torch.ones(1), 0)
+            epochs.append(self.epoch)
+            return super().__iter__()
+
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    try:
+        script.train(distributed(Communicates, num_replicas=1, rank=0)[0])
+    finally:
+        torch.distributed.destroy_process_group()
+    assert epochs == [0]
+
+
+@pytest.mark.parametrize("hold", [lambda part: part, lambda part: [part], lambda part: {"text": part}])
+def test_the_trial_of_a_subclass_copies_none_of_its_datasets(script, hold):
+    class Huge(TensorDataset):
+        def __deepcopy__(self, memo):
+            raise MemoryError
+
+    loader, sampler = distributed(KeepsState)
+    sampler.parts = hold(Huge(torch.zeros(1)))
+    script.train(loader)
     script.assert_skips_from_the_second_pass()
 
 

@@ -2,14 +2,16 @@
 
 import copy
 import sys
-from collections.abc import Hashable, MutableMapping, Sequence
+from collections.abc import Hashable, Iterator, MutableMapping, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.data import (
     BatchSampler,
+    Dataset,
     DistributedSampler,
     IterableDataset,
     RandomSampler,
@@ -106,8 +108,8 @@ def _draws_at_random(sampler: Any) -> bool:
     """
     try:
         # The trial must change neither the sampler, nor its dataset, nor the script's random numbers.
-        trial = copy.deepcopy(sampler, {id(sampler.dataset): _stand_in(sampler.dataset)})
-        with restored_random_state():
+        trial = copy.deepcopy(sampler, {id(dataset): _stand_in(dataset) for dataset in _datasets_of(sampler)})
+        with restored_random_state(), _WithoutCollectives():  # type: ignore[no-untyped-call]
             first = _draw_next_epoch(trial)
             second = _draw_next_epoch(trial)
     except Exception:  # the script's code may need the real dataset
@@ -115,6 +117,28 @@ def _draws_at_random(sampler: Any) -> bool:
     successors = {index + 1 for index in first}
     limit = len(first) * (1 + 1 / sampler.num_replicas) / 2
     return bool(len(first & second) < limit and len(first & successors) < limit)
+
+
+class _WithoutCollectives(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """Ends a trial before it communicates, because the other ranks may be in another collective."""
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # otherwise torch imports its compiler, which takes seconds
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if "c10d" in func.namespace:
+            raise RuntimeError(f"the sampler calls {func}")
+        return func(*args, **(kwargs or {}))
+
+
+def _datasets_of(sampler: Any) -> Iterator[Any]:
+    """Yield a sampler's dataset and others that it holds, such as its parts, which are too large to copy."""
+    yield sampler.dataset
+    for value in vars(sampler).values():
+        held = list(value.values()) if isinstance(value, dict) else value
+        held = held if isinstance(held, list | tuple) else [held]
+        yield from (item for item in held if isinstance(item, Dataset))
 
 
 def _draw_next_epoch(sampler: Any) -> set[int]:
