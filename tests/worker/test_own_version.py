@@ -123,8 +123,16 @@ def test_an_edited_configuration_is_refused_in_a_pod_unless_it_was_uploaded(proj
 def test_edited_code_that_is_not_imported_is_refused(project, script):
     project.write({"train.py": script, "a.py": "print(1)"})
     assert project.run() == "1"
-    project.write({"a.py": "print(2)"})
+    project.write({"a.py": "print(2)\r\n"})
     assert mentions(project.run(), "a.py", "undo the change", "--resume")
+
+
+def test_source_files_that_the_script_only_logs_may_change(project):
+    script = "import model; print(model.VALUE, [Path(name).read_text() for name in ('model.py', 'plot.py')])"
+    project.write({"train.py": script, "model.py": "VALUE = 1", "plot.py": "old"})
+    assert project.run() == "1 ['VALUE = 1', 'old']"
+    project.write({"model.py": "VALUE = 2", "plot.py": "new"})
+    assert project.run() == "1 ['VALUE = 2', 'new']"
 
 
 def test_what_the_job_writes_or_only_archives_may_change(project):

@@ -83,6 +83,8 @@ class OwnVersion(ProgramFiles):
         self._pid = os.getpid()
         self._opened: deque[tuple[Path, str, bytes]] = deque()
         """The path, name and digest of each file that the script has opened itself."""
+        self._read_sources: dict[Path, list[bytes] | None] = {}
+        """The lines of each source file that the script has only read so far, as for its log."""
         self._checked_at = 0.0
         self._known_places: set[str] = set()
         self._directory = Path(program.directory).resolve()  # spares get their names before `watch`
@@ -150,7 +152,16 @@ class OwnVersion(ProgramFiles):
         )
 
     def _handlers(self) -> dict[str, Callable[..., None]]:
-        return super()._handlers() | {"import": self._on_import}
+        return super()._handlers() | {"import": self._on_import, "compile": self._on_compile}
+
+    def _on_compile(self, source: object, _filename: object) -> None:
+        """Count a source file as code once the script passes its text to `exec`."""
+        if not self._read_sources or not isinstance(source, bytes):
+            return
+        lines = source.splitlines()
+        for path in [path for path, read in self._read_sources.copy().items() if read == lines]:
+            with suppress(OSError, ValueError):
+                self._record(path, is_code=True)
 
     def _on_import(self, *_: object) -> None:
         """Cover the directories that the script has added to `sys.path`."""
@@ -180,8 +191,19 @@ class OwnVersion(ProgramFiles):
         if is_code and path.name == "__init__.py" and self._name_of(path, is_code=True):
             import_own_versions(str(path.parent), self.own_source)  # an installed package of the user
         is_data = os.getpid() != self._pid  # as a loader process opens it
-        if is_code or not (is_data or _is_archiving()):
-            super()._record(path, is_code=path.suffix == ".py")  # the script may pass its text to `exec`
+        if not is_code and (is_data or _is_archiving()):
+            return
+        if is_code or path.suffix != ".py":
+            super()._record(path, is_code=is_code)
+        else:
+            self._note_read_source(path)
+
+    def _note_read_source(self, path: Path) -> None:
+        name = self._name_of(path, is_code=True)
+        if name is None or name in self._hashed or path in self._read_sources:
+            return
+        self._read_sources[path] = None  # reading it calls this method again
+        self._read_sources[path] = path.read_bytes().splitlines()
 
     def _note_digest(self, path: Path, name: str, digest: bytes, *, is_code: bool) -> None:
         """Refuse a changed file that the script has opened or run by its path, instead of importing it."""
