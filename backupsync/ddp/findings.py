@@ -53,9 +53,9 @@ _UNEQUAL: Final = Remark(
 SAME_RANK_REMEDY: Final = "divide the data by torch.distributed.get_rank(), as DistributedSampler does"
 _UNFAIR: Final = "skipping might leave a part of the data untrained"
 _SHUFFLE: Final = (
-    "to allow skipping, give the training loader a DistributedSampler that shuffles, and call its set_epoch "
-    "in every epoch; or, if each rank's batches are a random sample of all data, declare that with "
-    "--script-shuffles, spec.program.shuffles or enable(shuffles=True)"
+    "to allow skipping, read one indexable dataset through a DistributedSampler that shuffles, and call its "
+    "set_epoch in every epoch; or, if every rank draws its batches at random from all data and not from a "
+    "fixed part, declare that with --script-shuffles, spec.program.shuffles or enable(shuffles=True)"
 )
 
 

@@ -18,7 +18,7 @@ from backupsync_worker.ddp.reporter import Reporter
 from backupsync_worker.ddp.samplers import Sampling, sampling_of
 
 _NO_LOADER: Final = "the script does not fetch each step's batch in a loop over a DataLoader"
-_REPEATED: Final = "an epoch of the training loader repeats the order of the one before"
+_REPEATED: Final = "the training loader now repeats the order of its previous epoch, as without set_epoch"
 _UNKNOWN: Final = Sampling("the training loader or its sampler is of an unknown kind")
 
 
