@@ -220,8 +220,8 @@ def test_the_ranks_of_our_own_job_do_not_get_the_variable(fork_server, tmp_path)
 WAITS_IN_A_COLLECTIVE = """
 import time
 model = wrap()
+model.module.register_forward_hook(lambda *_: time.sleep(0.1 * rank))
 for _ in range(12):
-    time.sleep(0.1 * rank)
     output = model(torch.ones(1, 1)).sum()
     dist.all_reduce(torch.ones(1))
     output.backward()
