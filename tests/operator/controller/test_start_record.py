@@ -227,7 +227,9 @@ def test_a_job_that_f588b6e8_started_replaces_a_pod_with_one_like_it(run, defaul
         old, new = (environment(pod, LAUNCHES[lost]) for pod in (old_pod, new_pod))
         known = paths(resource["spec"]) | paths(old.manifest["spec"])
         assert paths(new.manifest["spec"]) <= known, "the old image refuses any other field"
-        assert msgspec.to_builtins(new).keys() <= msgspec.to_builtins(old).keys()
+        added = msgspec.to_builtins(new).keys() - msgspec.to_builtins(old).keys()
+        # The old image ignores this field of the launch, and restarts with the current code as it always has.
+        assert added == ({"program_copies"} if (name, lost) == ("ddp", "worker") else set())
         for section in ("program", "aggregation", "training", "stragglers", "security", "run_policy"):
             assert getattr(new.parsed_job.spec, section) == getattr(old.parsed_job.spec, section)
 
