@@ -332,7 +332,8 @@ def progresses(job: Job) -> bool:
             if view.state not in ("Live", "Candidate"):
                 continue
             if view.evaluating:
-                job.on(events.EvaluationDone(member, job.round.iteration, {}, 0.0, "aborted"))
+                evaluated = job.round._state.evaluations.iteration  # a resumed job repeats an earlier one
+                job.on(events.EvaluationDone(member, evaluated, {}, 0.0, "aborted"))
             if view.assignment:
                 job.commit(member)
             job.ready(member)
