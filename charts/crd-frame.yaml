@@ -319,11 +319,10 @@ spec:
                 - rule: >-
                     (has(self.program.ddp) && self.program.ddp) ||
                     (has(self.program.chief) && self.program.chief) || !has(self.training) ||
-                    has(self.training.optimizer)
+                    !has(self.program.script) || has(self.training.optimizer)
                   message: >-
-                    is required: The optimizer. It runs in the aggregator or, with `aggregation.localSteps`, in
-                    each worker.
-                  fieldPath: .training.optimizer
+                    training.optimizer is required for a script that calls backupsync.join(): set it, such as
+                    to {name: AdamW, lr: 0.001}, or write a Program with the method `optimizer`
                 - rule: >-
                     (has(self.program.ddp) && self.program.ddp) ||
                     (has(self.program.chief) && self.program.chief) || !has(self.training) ||

@@ -89,7 +89,8 @@ def with_matrix(text: str) -> str:
 
 def combine(first: MainFeature, second: MainFeature) -> bool:
     """Return whether one job may use both features."""
-    return features.accepts({}, {first.feature.path: first.example, second.feature.path: second.example})
+    changes = {first.feature.path: first.example, second.feature.path: second.example}
+    return features.accepts({"training": {"optimizer": {"lr": 0.1}}}, changes)
 
 
 def columns() -> list[MainFeature]:

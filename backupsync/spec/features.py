@@ -162,6 +162,7 @@ SKIP_POLICY: Final = Feature("aggregation.skipPolicy", On.IF_SET)
 COMPRESSION: Final = Feature("aggregation.wire.compression", On.UNLESS_EQUAL, "None")
 OTHER_DTYPE: Final = Feature("aggregation.wire.dtype", On.UNLESS_EQUAL, "float32")
 
+MANIFEST_OPTIMIZER: Final = Feature("training.optimizer", On.IF_SET)
 MIN_BATCH_SIZE: Final = Feature("training.minBatchSize", On.IF_SET)
 GROUP_BY_LENGTH: Final = Feature("training.loader.groupByLength", On.IF_TRUE)
 SCALING: Final = Feature("training.scaling", On.UNLESS_EQUAL, "None")
@@ -318,6 +319,12 @@ RULES: Final = (
         excludes=(SCALING,),
         message="training.scaling cannot be used with localSteps, where each step uses one worker's "
         "mini-batch: set training.scaling to None (it is {training.scaling})",
+    ),
+    Rule(
+        LOCAL_STEPS,
+        requires=MANIFEST_OPTIMIZER,
+        message="aggregation.localSteps cannot be used with a Program's own optimizer: set "
+        "training.optimizer, or remove localSteps (it is {aggregation.localSteps})",
     ),
     Rule(
         STORAGE,

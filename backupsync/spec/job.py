@@ -226,10 +226,16 @@ class JobSpec(SpecModel):
         return BatchRange.of(ticket, full).size / full if self.training.min_batch_size else 1
 
     @property
-    def central_optimizer(self) -> OptimizerSpec:
+    def has_program_optimizer(self) -> bool:
+        """Whether the job trains with what `Program.optimizer` returns, and not with `training.optimizer`."""
+        return self.training.optimizer is None
+
+    @property
+    def central_optimizer(self) -> OptimizerSpec | None:
         """The optimizer that the aggregator runs: `training.optimizer`, or with local steps the outer one.
 
-        With local steps, each worker runs `training.optimizer` itself for several steps per update.
+        With local steps, each worker runs `training.optimizer` itself for several steps per update. None
+        if the program defines the optimizer.
         """
         if self.aggregation.steps == 1:
             return self.training.optimizer
@@ -305,6 +311,15 @@ class JobSpec(SpecModel):
     @model_validator(mode="after")
     def _features_combine(self) -> Self:
         features.check_section("", self)
+        return self
+
+    @model_validator(mode="after")
+    def _script_has_optimizer(self) -> Self:
+        if self.program.script is not None and self.training.optimizer is None:
+            raise ValueError(
+                "training.optimizer is required for a script that calls backupsync.join(): set it, such as "
+                "to {name: AdamW, lr: 0.001}, or write a Program with the method `optimizer`"
+            )
         return self
 
     @model_validator(mode="after")

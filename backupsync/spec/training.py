@@ -214,8 +214,9 @@ class TrainingSpec(SpecModel):
     count. Beyond it the job fails with a checkpoint, and can be resumed with a higher value."""
     seed: int = Field(default=0, ge=0, lt=2**63)
     """Random seed. Together with the mini-batch's index, it determines every random number in the job."""
-    optimizer: OptimizerSpec
-    """The optimizer. It runs in the aggregator or, with `aggregation.localSteps`, in each worker."""
+    optimizer: OptimizerSpec | None = None
+    """The optimizer. It runs in the aggregator or, with `aggregation.localSteps`, in each worker. If unset,
+    the job uses the one that the Program's method `optimizer` returns."""
     schedule: ScheduleSpec | None = None
     """The learning-rate schedule. By default it spans the whole job."""
     warmup: WarmupSpec | None = None

@@ -638,11 +638,10 @@ spec:
               fieldPath: .training.batchSize
             - rule: >-
                 (has(self.program.ddp) && self.program.ddp) || (has(self.program.chief) && self.program.chief)
-                || !has(self.training) || has(self.training.optimizer)
+                || !has(self.training) || !has(self.program.script) || has(self.training.optimizer)
               message: >-
-                is required: The optimizer. It runs in the aggregator or, with `aggregation.localSteps`,
-                in each worker.
-              fieldPath: .training.optimizer
+                training.optimizer is required for a script that calls backupsync.join(): set it, such
+                as to {name: AdamW, lr: 0.001}, or write a Program with the method `optimizer`
             - rule: >-
                 (has(self.program.ddp) && self.program.ddp) || (has(self.program.chief) && self.program.chief)
                 || !has(self.training) || has(self.training.iterations) || has(self.training.examples)
@@ -806,6 +805,15 @@ spec:
               messageExpression: >-
                 "training.scaling cannot be used with localSteps, where each step uses one worker's mini-batch:
                 set training.scaling to None (it is %s)".format([self.training.scaling])
+            - rule: >-
+                !has(self.aggregation.localSteps) || self.aggregation.localSteps == 1 || (has(self.training)
+                && has(self.training.optimizer))
+              message: >-
+                aggregation.localSteps cannot be used with a Program's own optimizer: set training.optimizer,
+                or remove localSteps
+              messageExpression: >-
+                "aggregation.localSteps cannot be used with a Program's own optimizer: set training.optimizer,
+                or remove localSteps (it is %d)".format([self.aggregation.localSteps])
             - rule: >-
                 !has(self.checkpoint.storage) || !has(self.checkpoint.volumeClaimTemplate)
               message: >-
@@ -1784,7 +1792,7 @@ spec:
                   optimizer:
                     description: >-
                       The optimizer. It runs in the aggregator or, with `aggregation.localSteps`, in each
-                      worker.
+                      worker. If unset, the job uses the one that the Program's method `optimizer` returns.
                     type: object
                     required:
                     - lr
