@@ -13,11 +13,11 @@ import torch
 from backupsync.errors import ProgramError
 from backupsync.launch_config import WorkerLaunch, to_environment
 from backupsync.runtime import logs
+from backupsync.runtime.program_digests import user_packages
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.main import run_user_code
 from backupsync_worker.runtime.debugging import DEBUGGING, quitting_pdb_raises
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
-from backupsync_worker.runtime.program_digests import user_packages
 from backupsync_worker.runtime.program_errors import trim_traceback
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.tensors.device_selection import set_up_device

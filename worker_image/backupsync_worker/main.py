@@ -18,6 +18,7 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.import_path import resolve_links
+from backupsync.runtime.program_digests import PROGRAM_FILES, user_packages
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, PROGRAM_EXITED, write_termination_message
 from backupsync.spec import JobSpec, ProgramSpec
 from backupsync.wire.messages import RefusalCode
@@ -38,7 +39,6 @@ from backupsync_worker.program import Program, build_dataset, build_model, examp
 from backupsync_worker.runtime.debugging import DEBUGGING, quitting_pdb_raises
 from backupsync_worker.runtime.gil_watchdog import WATCHDOG
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
-from backupsync_worker.runtime.program_digests import PROGRAM_FILES, user_packages
 from backupsync_worker.runtime.program_errors import may_recur, trim_traceback
 from backupsync_worker.runtime.script_launch import prepare_script, run_as_main
 from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT

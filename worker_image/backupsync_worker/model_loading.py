@@ -20,11 +20,11 @@ from backupsync.checkpoints.state_dict_keys import KeyTranslator, source_field
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.file_status import is_file
 from backupsync.runtime.import_path import program_directory_of
+from backupsync.runtime.program_digests import is_user_file
 from backupsync.spec import JobSpec, ProgramSpec, load_manifest
 from backupsync.spec.overrides import Override, Overrides
 from backupsync_worker.checks.program_arguments import set_command_line
 from backupsync_worker.program import build_model, load_program
-from backupsync_worker.runtime.program_digests import is_user_file
 from backupsync_worker.tensors.local_parameters import have_digests
 from backupsync_worker.tensors.model_checks import to_training
 from backupsync_worker.tensors.model_layout import TensorRef, tensor_refs

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
-from backupsync_worker.runtime.program_digests import is_user_file
+from backupsync.runtime.program_digests import is_user_file
 
 _READS: Final = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
 _FRAMEWORKS: Final = frozenset({"torch", "lightning", "pytorch_lightning", "backupsync_worker"})

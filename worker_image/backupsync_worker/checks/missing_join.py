@@ -21,8 +21,8 @@ from torch.utils.hooks import RemovableHandle
 from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.runtime.patches import Patch
+from backupsync.runtime.program_digests import is_user_file
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
-from backupsync_worker.runtime.program_digests import is_user_file
 
 _CALLS_OF_A_LOOP: Final = 3
 """After this many `backward()` and `optimizer.step()` calls before `join()`, the script is taken to be

@@ -11,9 +11,9 @@ from backupsync import reasons
 from backupsync.reasons import Notice
 from backupsync.runtime.import_path import resolve_links
 from backupsync.runtime.patches import Patch
+from backupsync.runtime.program_digests import imported_user_files
 from backupsync.runtime.termination_message import tail
 from backupsync.spec import JobSpec, ProgramSpec
-from backupsync_worker.runtime.program_digests import imported_user_files
 
 _USAGE_ERROR: Final = 2
 """The exit code that argparse, click, typer and fire use for an invalid command line."""

@@ -22,6 +22,7 @@ from backupsync import reasons
 from backupsync.errors import Refused as RefusedError
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.program_digests import PROGRAM_FILES
 from backupsync.silence import SilenceTimer
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
@@ -62,7 +63,6 @@ from backupsync_worker.connection.sections import AGGREGATOR
 from backupsync_worker.connection.shared_memory import SharedMemoryMappings
 from backupsync_worker.runtime.gil_watchdog import WATCHDOG
 from backupsync_worker.runtime.hang_detector import StallTimer, handle_hang
-from backupsync_worker.runtime.program_digests import PROGRAM_FILES
 from backupsync_worker.runtime.signals_and_restart import StopRequest
 from backupsync_worker.telemetry.metrics import Phase, WorkerMetrics
 

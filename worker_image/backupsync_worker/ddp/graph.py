@@ -18,7 +18,7 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.utils.checkpoint import _CheckpointFrame
 
 from backupsync.runtime.patches import Patch
-from backupsync_worker.runtime.program_digests import is_user_file
+from backupsync.runtime.program_digests import is_user_file
 from backupsync_worker.tensors.loss_scaling import saved_tensor_names
 
 _MAX_INPUTS: Final = 256

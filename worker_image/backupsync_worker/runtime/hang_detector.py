@@ -14,9 +14,9 @@ from typing import Final, Literal
 from backupsync.runtime.crash_output import HANG_PREFIX, parse_frames
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import fast_exit
+from backupsync.runtime.program_digests import is_user_file
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec.aggregation import WireSpec
-from backupsync_worker.runtime.program_digests import is_user_file
 from backupsync_worker.runtime.stacks import Stack, read_stacks
 
 GRACE_TIMEOUTS: Final = 2.0

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Any, NamedTuple, TypeVar
 
-from backupsync_worker.runtime.program_digests import is_user_file
+from backupsync.runtime.program_digests import is_user_file
 
 T = TypeVar("T")
 

@@ -15,6 +15,7 @@ from backupsync.batch_ranges import batch_index
 from backupsync.errors import ProgramError, Refused
 from backupsync.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.program_digests import PROGRAM_FILES
 from backupsync.spec import JobSpec, features
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import (
@@ -44,7 +45,6 @@ from backupsync_worker.data.stream_progress import StreamMessage
 from backupsync_worker.data.stream_reader import ENDLESS
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
-from backupsync_worker.runtime.program_digests import PROGRAM_FILES
 from backupsync_worker.runtime.program_errors import trim_traceback
 from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.runtime.signals_and_restart import Stopped

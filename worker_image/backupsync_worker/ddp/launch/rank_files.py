@@ -15,9 +15,9 @@ from backupsync.errors import ProgramError
 from backupsync.file_status import exists
 from backupsync.runtime.crash_output import parse_frames, strip_native_details, summarize_crash
 from backupsync.runtime.exit_codes import Exit, killed_by
+from backupsync.runtime.program_digests import is_user_file
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, parse_rank_failure
 from backupsync_worker.ddp.stopping.stop_files import StopFiles
-from backupsync_worker.runtime.program_digests import is_user_file
 
 _SHARED_GPU: Final = (
     "NCCL needs one GPU for each process, including those of backup workers; run fewer workers or "

@@ -27,10 +27,10 @@ from backupsync.file_status import is_dir, is_file
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import OTHER_PROGRAM
 from backupsync.runtime.import_path import forget_shadowed_modules, resolve_links
+from backupsync.runtime.program_digests import ProgramFiles, is_user_file
 from backupsync.wire.messages import MAX_PROGRAM_FILES
 from backupsync_worker.runtime.own_version.copies import Copies
 from backupsync_worker.runtime.own_version.imports import import_own_versions, run_own_script
-from backupsync_worker.runtime.program_digests import ProgramFiles, is_user_file
 
 _VARIABLE: Final = "BACKUPSYNC_OWN_VERSION"
 """Passes the `Program` to a rank's child processes, in which `backupsync_startup` looks for it."""

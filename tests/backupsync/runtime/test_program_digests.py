@@ -8,9 +8,9 @@ import runpy
 
 import pytest
 
+from backupsync.runtime import program_digests
 from backupsync.runtime.patches import Patch
-from backupsync_worker.runtime import program_digests
-from backupsync_worker.runtime.program_digests import ProgramFiles
+from backupsync.runtime.program_digests import ProgramFiles
 
 
 @pytest.fixture

@@ -27,7 +27,9 @@ _LARGEST_BYTES: Final = 1 << 20
 _INSTALLED: Final = frozenset({"site-packages", "dist-packages"})
 _OURS: Final = tuple(
     Path(spec.origin).parent
-    for spec in map(find_spec, ("backupsync", "backupsync_worker", "backupsync_startup"))
+    for spec in map(
+        find_spec, ("backupsync", "backupsync_aggregator", "backupsync_worker", "backupsync_startup")
+    )
     if spec and spec.origin
 )
 _STANDARD_LIBRARY: Final = Path(sysconfig.get_path("stdlib"))
