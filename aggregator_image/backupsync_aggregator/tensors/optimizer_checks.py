@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import torch
+from msgspec import structs
 
 from backupsync.optim.arguments import keyword_problems, name_problem, number
 from backupsync.optim.optimizer import (
@@ -86,15 +87,17 @@ def group_problems(
     problems = []
     for index, (wanted, group) in enumerate(zip(spec.groups, groups[1:], strict=True)):
         if not group.positions and not any(matches(wanted.match, entry) for entry in frozen):
-            why = _unmatched(wanted.match, trainable)
+            why = _unmatched(spec, index, trainable)
             problems.append(Problem(f"{FIELD}.groups.{index}.match", repr(wanted.match), why))
     for group in groups:
         # An optimizer may accept only some numbers of dimensions, so try one tensor with each.
         entries = [trainable[position] for position in group.positions]
         by_dimensions = {len(entry.shape): entry for entry in entries}
         for entry in by_dimensions.values():
-            failure = _failure(spec, group.keywords, torch.ones([1] * len(entry.shape)))
+            miniature = torch.ones([1] * len(entry.shape))
+            failure = _failure(spec, group.keywords, miniature)
             if failure:
+                failure = failure.replace(str(miniature.shape), str(list(entry.shape)))
                 why = (
                     f"cannot train parameter {entry.name} of shape {list(entry.shape)}: {failure}; put such "
                     f"parameters in a group with a different optimizer, as in {_GROUP_EXAMPLE}"
@@ -182,8 +185,23 @@ def _failure(spec: OptimizerSpec, keywords: dict[str, Any], tensor: torch.Tensor
     return None
 
 
-def _unmatched(patterns: Sequence[str], trainable: Sequence[TensorEntry]) -> str:
-    if any(matches(patterns, entry) for entry in trainable):
-        return "matches only parameters that belong to an earlier group; the first match wins"
+def _unmatched(spec: OptimizerSpec, index: int, trainable: Sequence[TensorEntry]) -> str:
+    """Say why the manifest's group `index` has no tensor."""
+    taken = [entry for entry in trainable if matches(spec.groups[index].match, entry)]
+    for entry in taken:
+        owner = next(place for place, group in enumerate(spec.groups) if matches(group.match, entry))
+        all_names = (entry.name, *entry.aliases)
+        by_name = (structs.replace(entry, name=name, aliases=()) for name in all_names)
+        patterns = (spec.groups[owner].match, spec.groups[index].match)
+        if not any(all(matches(match, named) for match in patterns) for named in by_name):
+            return (
+                f"matches only parameters that belong to an earlier group: {' and '.join(all_names)} are one "
+                f"tied weight, which is in groups.{owner}; remove one of the two groups, or untie the weight"
+            )
+    if taken:
+        return (
+            "matches only parameters that belong to an earlier group; the first match wins, so move this "
+            "group up, or remove it"
+        )
     names = ", ".join(entry.name for entry in trainable[:8]) + (", ..." if len(trainable) > 8 else "")
     return f"matches no trainable parameter; the model has {names}"

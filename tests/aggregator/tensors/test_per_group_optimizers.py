@@ -3,6 +3,7 @@
 import pytest
 import torch
 from message_facts import mentions
+from msgspec import structs
 from torch import nn
 
 from backupsync_aggregator.tensors.optimizer_checks import group_problems, optimizer_problems
@@ -67,3 +68,19 @@ def test_a_parameter_that_muon_cannot_train_is_reported_with_the_remedy(toys):
     assert "cannot train parameter w.bias of shape [2]" in problem
     assert "name: AdamW" in problem
     assert found(toys, **MUON, groups=[REST]) == []
+
+
+def test_muons_refusal_gives_only_the_real_shape(toys):
+    spec = toys.spec(optimizer=MUON).training.optimizer
+    (problem,) = group_problems(spec, [toys.entry("conv.weight", 4, 1, 3, 3)])
+    assert mentions(str(problem), "conv.weight", "[4, 1, 3, 3]")
+    assert "1, 1, 1, 1" not in str(problem)
+
+
+@pytest.mark.parametrize(("first", "is_tie"), [("embedding.*", True), ("*.weight", False)])
+def test_a_group_that_loses_its_tensor_through_a_tie_is_told_so(toys, first, is_tie):
+    spec = toys.spec(optimizer={"groups": [{"match": [first]}, {"match": ["head.*"]}]}).training.optimizer
+    tied = structs.replace(toys.entry("embedding.weight", 2, 2), aliases=("head.weight",))
+    (problem,) = group_problems(spec, [tied])
+    assert problem.field == "spec.training.optimizer.groups.1.match"
+    assert mentions(problem.remedy, "embedding.weight", "head.weight", "tied", "groups.0") == is_tie
