@@ -80,8 +80,18 @@ class ScheduleSpec(SpecModel):
     follow it if the job resumes with a different length. One scheduler step is one update with
     referenceWorkers gradients. Scaling a job keeps its schedule: if the job ends by iterations, each
     iteration advances it equally; otherwise it advances by the gradients applied. `SequentialLR` and
-    `ChainedScheduler` take a list of schedules in `schedulers`. `get_linear_schedule_with_warmup` and similar
-    schedules from transformers also work; a `num_warmup_steps` below 1 is a fraction of the job.
+    `ChainedScheduler` take a list of schedules in `schedulers`.
+
+    These schedules of Transformers also work: `get_constant_schedule_with_warmup`,
+    `get_linear_schedule_with_warmup`, `get_cosine_schedule_with_warmup`,
+    `get_cosine_with_min_lr_schedule_with_warmup`, `get_cosine_with_hard_restarts_schedule_with_warmup`,
+    `get_polynomial_decay_schedule_with_warmup`, `get_inverse_sqrt_schedule`, and `get_wsd_schedule` for
+    warm-up/stable/decay. Their `num_warmup_steps` and `num_decay_steps` are fractions of the job if they are
+    below 1. All other numbers of steps must be whole.
+
+    A list in `max_lr`, `base_lr`, `max_momentum` or `base_momentum` begins with the parameters that match
+    no group, and continues with `optimizer.groups`. To confirm that order, one of the lists must repeat the
+    groups' own rates or momenta.
     """
 
     model_config = ConfigDict(extra="allow")

@@ -9,7 +9,7 @@ import inspect
 import math
 import re
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import torch
@@ -28,6 +28,8 @@ _LENGTHS: Final = {
     "OneCycleLR": "total_steps",
     "PolynomialLR": "total_iters",
 }
+FRACTIONS: Final = ("num_warmup_steps", "num_decay_steps")
+"""The numbers of steps that may be given as a fraction of the job."""
 _PLACEHOLDER_STEPS: Final = 10_000
 """The number of steps that a learning-rate schedule is built with while the job's real length is unknown."""
 ScheduleConfig = Mapping[str, Any]
@@ -62,8 +64,33 @@ def get_cosine_schedule_with_warmup(
     return _with_warmup(num_warmup_steps, factor)
 
 
+def get_cosine_with_min_lr_schedule_with_warmup(
+    *,
+    num_warmup_steps: float,
+    num_training_steps: int,
+    lr_init: float,
+    num_cycles: float = 0.5,
+    min_lr: float | None = None,
+    min_lr_rate: float | None = None,
+) -> Factor:
+    """Return the learning rate factor by step: a linear warmup, and then a cosine decay to `min_lr_rate`.
+
+    `min_lr` gives that floor as a rate instead. `lr_init` is the optimizer's own rate.
+    """
+    if min_lr_rate is not None and min_lr is None:
+        floor = min_lr_rate
+    elif min_lr is not None and min_lr_rate is None:
+        floor = min_lr / lr_init
+    else:
+        raise ValueError("set exactly one of min_lr and min_lr_rate")
+    cosine = get_cosine_schedule_with_warmup(
+        num_warmup_steps=num_warmup_steps, num_training_steps=num_training_steps, num_cycles=num_cycles
+    )
+    return _with_warmup(num_warmup_steps, lambda step: cosine(step) * (1 - floor) + floor)
+
+
 def get_cosine_with_hard_restarts_schedule_with_warmup(
-    *, num_warmup_steps: float, num_training_steps: int, num_cycles: int = 1
+    *, num_warmup_steps: float, num_training_steps: int, num_cycles: float = 1
 ) -> Factor:
     """Return the learning rate factor by step: a linear warmup, and then `num_cycles` cosine decays."""
 
@@ -111,6 +138,52 @@ def get_inverse_sqrt_schedule(*, num_warmup_steps: float, timescale: int | None 
     )
 
 
+def get_wsd_schedule(
+    *,
+    num_warmup_steps: float,
+    num_decay_steps: float,
+    num_training_steps: int = 0,
+    num_stable_steps: int | None = None,
+    warmup_type: str = "linear",
+    decay_type: str = "cosine",
+    min_lr_ratio: float = 0,
+    num_cycles: float = 0.5,
+) -> Factor:
+    """Return the learning rate factor by step: a warmup from `min_lr_ratio`, a stable phase, and a decay.
+
+    Without `num_stable_steps`, the decay ends at `num_training_steps`.
+    """
+    rises: dict[str, Callable[[float], float]] = {
+        "linear": lambda progress: progress,
+        "cosine": lambda progress: 0.5 * (1.0 - math.cos(math.pi * progress)),
+        "1-sqrt": lambda progress: 1.0 - math.sqrt(1.0 - progress),
+    }
+    falls: dict[str, Callable[[float], float]] = {
+        "linear": lambda progress: 1.0 - progress,
+        "cosine": lambda progress: 0.5 * (1.0 + math.cos(math.pi * num_cycles * 2.0 * progress)),
+        "1-sqrt": lambda progress: 1.0 - math.sqrt(progress),
+    }
+    for name, shape in (("warmup_type", warmup_type), ("decay_type", decay_type)):
+        if shape not in rises:
+            raise ValueError(f"{name} is {shape!r}, but must be one of {', '.join(rises)}")
+    decay_start = num_training_steps - num_decay_steps
+    if num_stable_steps is not None:
+        decay_start = num_warmup_steps + num_stable_steps
+
+    def factor(step: int) -> float:
+        if step < num_warmup_steps:
+            height = rises[warmup_type](step / num_warmup_steps)
+        elif step < decay_start:
+            return 1.0
+        elif step < decay_start + num_decay_steps:
+            height = falls[decay_type]((step - decay_start) / num_decay_steps)
+        else:
+            return min_lr_ratio
+        return height * (1.0 - min_lr_ratio) + min_lr_ratio
+
+    return factor
+
+
 def _with_warmup(steps: float, after: Factor) -> Factor:
     return lambda step: float(step) / float(max(1, steps)) if step < steps else after(step)
 
@@ -121,18 +194,22 @@ WARMUP_SCHEDULES: Final[dict[str, Callable[..., Factor]]] = {
         get_constant_schedule_with_warmup,
         get_cosine_schedule_with_warmup,
         get_cosine_with_hard_restarts_schedule_with_warmup,
+        get_cosine_with_min_lr_schedule_with_warmup,
         get_inverse_sqrt_schedule,
         get_linear_schedule_with_warmup,
         get_polynomial_decay_schedule_with_warmup,
+        get_wsd_schedule,
     )
 }
 TRAINER_ALIASES: Final = {
     "constant_with_warmup": "get_constant_schedule_with_warmup",
     "cosine": "get_cosine_schedule_with_warmup",
+    "cosine_with_min_lr": "get_cosine_with_min_lr_schedule_with_warmup",
     "cosine_with_restarts": "get_cosine_with_hard_restarts_schedule_with_warmup",
     "inverse_sqrt": "get_inverse_sqrt_schedule",
     "linear": "get_linear_schedule_with_warmup",
     "polynomial": "get_polynomial_decay_schedule_with_warmup",
+    "warmup_stable_decay": "get_wsd_schedule",
 }
 """The schedule functions of Transformers, by their names in `TrainingArguments.lr_scheduler_type`."""
 
@@ -147,6 +224,15 @@ class BuiltScheduler(NamedTuple):
 def schedule_config(schedule: ScheduleSpec) -> ScheduleConfig:
     """Return the name and the arguments of a manifest's learning-rate schedule as one mapping."""
     return {"name": schedule.name, **schedule.keywords}
+
+
+def schedule_parts(field: str, config: ScheduleConfig) -> Iterator[tuple[str, ScheduleConfig]]:
+    """Yield the schedule at the manifest's `field`, or all those that it combines, each with its field."""
+    if config["name"] not in COMBINED:
+        yield field, config
+        return
+    for index, part in enumerate(config["schedulers"]):
+        yield from schedule_parts(f"{field}.schedulers.{index}", part)
 
 
 def scheduler_classes() -> dict[str, Callable[..., Any]]:
@@ -164,6 +250,8 @@ def length_keyword(config: ScheduleConfig) -> str | None:
         return "total_iters" if falling else None  # a warmup keeps torch's default length
     if name == "OneCycleLR" and {"epochs", "steps_per_epoch"} & config.keys():
         return None
+    if config.get("num_stable_steps") is not None:
+        return None
     if name in WARMUP_SCHEDULES:
         parameters = inspect.signature(WARMUP_SCHEDULES[name]).parameters
         return "num_training_steps" if "num_training_steps" in parameters else None
@@ -176,7 +264,7 @@ def takes_length(config: ScheduleConfig) -> bool:
         return any(takes_length(part) for part in config["schedulers"])
     keyword = length_keyword(config)
     omits_length = keyword is not None and config.get(keyword) is None
-    return omits_length or _is_fraction(config.get("num_warmup_steps"))
+    return omits_length or any(is_fraction(config.get(name)) for name in FRACTIONS)
 
 
 def build_scheduler(
@@ -204,7 +292,7 @@ def _build(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | N
         return BuiltScheduler(chained, min(part.last for part in parts))
     keywords = {key: value for key, value in config.items() if key != "name"}
     if takes_length(config):
-        keywords |= _lengths(config, max(1, _PLACEHOLDER_STEPS if steps is None else steps))
+        keywords |= lengths_of(config, max(1, _PLACEHOLDER_STEPS if steps is None else steps))
     if name in WARMUP_SCHEDULES:
         parameters = inspect.signature(WARMUP_SCHEDULES[name]).parameters
         initial_rate = {"lr_init": shadow.defaults["lr"]} if "lr_init" in parameters else {}
@@ -219,17 +307,18 @@ def _build(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | N
     return BuiltScheduler(scheduler, getattr(scheduler, "total_steps", math.inf) - 1)
 
 
-def _lengths(config: ScheduleConfig, steps: int) -> dict[str, int]:
+def lengths_of(config: ScheduleConfig, steps: int) -> dict[str, int]:
     """Return the arguments of a learning-rate scheduler that follow from the job's number of `steps`.
 
-    These are the schedule's length, such as `T_max`, if the manifest omits it, and `num_warmup_steps` if the
-    manifest gives that as a fraction.
+    These are the schedule's length, such as `T_max`, if the manifest omits it, and the numbers of steps that
+    it gives as fractions.
     """
     keyword = length_keyword(config)
     filled = {keyword: steps} if keyword is not None and config.get(keyword) is None else {}
-    if _is_fraction(warmup := config.get("num_warmup_steps", 0)):
-        whole = config.get("num_training_steps")
-        filled["num_warmup_steps"] = math.ceil(float(warmup) * float(steps if whole is None else whole))
+    whole = number(config.get("num_training_steps")) or steps
+    for name in FRACTIONS:
+        if is_fraction(config.get(name)):
+            filled[name] = math.ceil(number(config[name]) * whole)
     return filled
 
 
@@ -239,7 +328,7 @@ def _sequence(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int 
     The last interval ends at `steps`, the job's length (None if unknown). `shadow` is the dummy optimizer
     whose rate the scheduler sets.
     """
-    milestones = [int(milestone) for milestone in config["milestones"]]
+    milestones = [int(milestone) for milestone in number(config["milestones"])]
     intervals = list(zip([0, *milestones], [*milestones, steps], strict=True))
     parts = [
         _build(part, shadow, None if end is None else end - begin)
@@ -251,16 +340,24 @@ def _sequence(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int 
     return BuiltScheduler(scheduler, min(early, default=ends[-1]))
 
 
+def integer_arguments(scheduler_class: Callable[..., Any]) -> set[str]:
+    """Return the names of a scheduler's arguments that are an integer, or a list of them."""
+    parameters = inspect.signature(scheduler_class).parameters
+    return {
+        name for name, parameter in parameters.items() if re.search(r"\bint\b", str(parameter.annotation))
+    }
+
+
 def _coerce_ints(scheduler_class: Callable[..., Any], keywords: dict[str, Any]) -> dict[str, Any]:
     """Return a scheduler's `keywords`, with floats such as `1e3` made ints where its class expects one."""
-    parameters = inspect.signature(scheduler_class).parameters
-    wanted = {name for name in keywords if re.search(r"\bint\b", str(parameters[name].annotation))}
+    wanted = integer_arguments(scheduler_class)
     return {
         key: int(value) if key in wanted and isinstance(value, float) and value.is_integer() else value
         for key, value in keywords.items()
     }
 
 
-def _is_fraction(warmup: Any) -> bool:
-    """Whether a schedule's `num_warmup_steps` is a fraction of training, rather than a number of steps."""
-    return isinstance(warmup, float) and 0 < warmup < 1
+def is_fraction(steps: Any) -> bool:
+    """Whether a schedule's argument, such as `num_warmup_steps`, lies between 0 and 1."""
+    value = number(steps)
+    return isinstance(value, float) and 0 < value < 1

@@ -20,13 +20,19 @@ from backupsync.optim.arguments import (
 from backupsync.reasons import Remark
 from backupsync.spec import OptimizerSpec, Problem, ScheduleSpec, TrainingSpec
 from backupsync.spec.suggestions import kept_by_ddp_mode
+from backupsync_aggregator.tensors.cyclic_schedule_checks import PER_GROUP, list_problems, overridden_setting
 from backupsync_aggregator.tensors.learning_rate import Schedule
 from backupsync_aggregator.tensors.lr_schedulers import (
     COMBINED,
+    FRACTIONS,
     TRAINER_ALIASES,
     ScheduleConfig,
+    integer_arguments,
+    is_fraction,
     length_keyword,
+    lengths_of,
     schedule_config,
+    schedule_parts,
     scheduler_classes,
     takes_length,
 )
@@ -61,16 +67,19 @@ schedule that was mistakenly written in epochs does so long before."""
 _ZERO_RATIO: Final = 500
 """A learning rate this many times below its peak counts as zero, in the check for a schedule that ends too
 early."""
-_CYCLES: Final = {"OneCycleLR": (0.85, 0.95), "CyclicLR": (0.8, 0.9)}
-"""The learning-rate schedulers that also cycle the momentum, each with its default (lowest, highest)
-momentum."""
+_LISTS: Final = ("schedulers", "milestones", *PER_GROUP)
+"""The scheduler arguments that may be a list."""
 
 
 def schedule_problems(optimizer: OptimizerSpec, schedule: ScheduleSpec | None) -> list[Problem]:
     """Return the errors in the manifest's learning-rate schedule; `optimizer` must already be valid."""
     if schedule is None:
         return []
-    problems = _problems(FIELD, schedule_config(schedule))
+    config = schedule_config(schedule)
+    problems = _problems(FIELD, config)
+    if not problems:
+        for field, part in schedule_parts(FIELD, config):
+            problems += list_problems(field, part, optimizer)
     failure = None if problems else _failure(optimizer, schedule)
     if failure:
         problems.append(Problem(FIELD, repr(schedule.keywords), f"is rejected by {schedule.name}: {failure}"))
@@ -95,7 +104,7 @@ def length_mismatch(schedule: ScheduleSpec | None, steps: int | None) -> Remark 
     if explicit is None or steps is None:
         return None
     field, length = explicit
-    if abs(length - steps) <= max(1, steps // 100):
+    if abs(length - steps) <= _length_tolerance(steps):
         return None
     outcome = (
         f"stops {100 * steps // length} % of the way through"
@@ -108,6 +117,10 @@ def length_mismatch(schedule: ScheduleSpec | None, steps: int | None) -> Remark 
     )
     remedy = f"omit {field.rsplit('.', 1)[-1]} to make the schedule end with the job"
     return Remark(reasons.SCHEDULE_DIFFERS, fact, remedy)
+
+
+def _length_tolerance(steps: int) -> int:
+    return max(1, steps // 100)
 
 
 def _explicit_length(field: str, config: ScheduleConfig) -> tuple[str, float] | None:
@@ -149,9 +162,53 @@ def _problems(field: str, config: Mapping[str, Any]) -> list[Problem]:
     problems = keyword_problems(field, kind, keywords, _UNSUPPORTED_KEYWORDS)
     problems += missing_problems(field, kind, keywords, _UNSUPPORTED_KEYWORDS | filled)
     problems = problems or mistyped_problems(field, keywords)
+    problems = problems or _number_problems(field, kind, keywords)
     if name in COMBINED and not problems:
         problems = _part_problems(field, config["schedulers"])
+    if name == "SequentialLR" and not problems:
+        problems = _milestone_problems(field, config["milestones"], len(config["schedulers"]))
     return problems
+
+
+def _number_problems(field: str, kind: type, keywords: Mapping[str, Any]) -> list[Problem]:
+    """Return an error for each fraction in place of a whole number, and each list in place of one value.
+
+    torch accepts most such fractions, and a later part of a schedule would fail only when it is reached.
+    """
+    integers = integer_arguments(kind)
+    problems = []
+    for name, value in numbers(keywords).items():
+        values = value if isinstance(value, list) else [value]
+        is_whole = all(entry.is_integer() for entry in values if isinstance(entry, float))
+        if isinstance(value, list) and name not in _LISTS:
+            why = "must be a single value, which applies to all parameter groups"
+        elif name in FRACTIONS and not is_whole and not is_fraction(value):
+            why = "must be a whole number of updates, or a fraction of the job between 0 and 1"
+        elif name in integers and not is_whole:
+            why = _whole_number_remedy(name, values)
+        else:
+            continue
+        problems.append(Problem(f"{field}.{name}", repr(keywords[name]), why))
+    return problems
+
+
+def _whole_number_remedy(name: str, values: list[Any]) -> str:
+    if name in ("T_mult", "epochs") or not any(map(is_fraction, values)):
+        return "takes only whole numbers; round it"
+    return (
+        "takes only whole numbers of updates, and no fraction of the job; multiply it by the job's number of "
+        "updates. For a stable rate and then a decay, use get_wsd_schedule, whose num_warmup_steps and "
+        "num_decay_steps may be fractions"
+    )
+
+
+def _milestone_problems(field: str, given: Any, parts: int) -> list[Problem]:
+    milestones = number(given)
+    are_numbers = isinstance(milestones, list) and all(map(is_rate, milestones))
+    if are_numbers and len(milestones) == parts - 1 and milestones == sorted(milestones):
+        return []
+    why = "must list the update at which each of the schedulers after the first begins, in rising order"
+    return [Problem(f"{field}.milestones", repr(given), why)]
 
 
 def _part_problems(field: str, parts: Any) -> list[Problem]:
@@ -191,48 +248,37 @@ def learning_rate_warning(training: TrainingSpec, steps: int | None, reference_w
         return _overridden(training)
     return (
         length_mismatch(training.schedule, steps)
+        or _unfit_phases(training.schedule, steps)
         or _unfinished_warmup(training, steps * reference_workers * training.batch_size)
         or _early_end(training, steps)
         or _overridden(training)
     )
 
 
+def _unfit_phases(schedule: ScheduleSpec | None, steps: int) -> Remark | None:
+    """Return a warning if the warmup, stable phase and decay of `get_wsd_schedule` do not fit the job."""
+    if schedule is None or schedule.name != "get_wsd_schedule":
+        return None
+    config = schedule_config(schedule)
+    given = numbers(config) | lengths_of(config, steps)
+    stable = given.get("num_stable_steps")
+    length = given["num_warmup_steps"] + (stable or 0) + given["num_decay_steps"]
+    excess = length - steps
+    if (excess if stable is None else abs(excess)) <= _length_tolerance(steps):
+        return None
+    fact = f"the phases of {FIELD} add up to {length:g} steps, but the job takes {steps}"
+    if stable is None:
+        return Remark(reasons.SCHEDULE_DIFFERS, fact, "lower num_warmup_steps or num_decay_steps")
+    return Remark(reasons.SCHEDULE_DIFFERS, fact, "omit num_stable_steps to make the decay end with the job")
+
+
 def _overridden(training: TrainingSpec) -> Remark | None:
-    """Return a warning if a cyclic schedule overrides the optimizer's learning rate or momentum, or None."""
-    schedule = training.schedule
-    optimizer = training.optimizer
-    if schedule is None or schedule.name not in _CYCLES:
+    """Return a warning if a cyclic schedule overrides a learning rate or momentum, or None."""
+    if training.schedule is None:
         return None
-    config = numbers(schedule.keywords)
-    named = [config.get(name) for name in ("max_lr", "base_lr")]
-    if not any(optimizer.lr in (rates if isinstance(rates, list | tuple) else [rates]) for rates in named):
-        fact = (
-            f"spec.training.optimizer.lr = {optimizer.lr:g} has no effect: {schedule.name} sets the "
-            "learning rate"
-        )
-        remedy = f"tune {FIELD}.max_lr, and give optimizer.lr the same value"
-        return Remark(reasons.SCHEDULE_DIFFERS, fact, remedy)
-    given = numbers(optimizer.keywords)
-    if "betas" in given:
-        name = "betas[0]"
-        momentum = given["betas"][0]
-    else:
-        name = "momentum"
-        momentum = given.get("momentum")
-    low, high = _CYCLES[schedule.name]
-    low = config.get("base_momentum", low)
-    high = config.get("max_momentum", high)
-    if (
-        momentum is None
-        or not config.get("cycle_momentum", True)
-        or isinstance(low, list)
-        or isinstance(high, list)
-    ):
-        return None
-    if low <= momentum <= high:
-        return None
-    fact = f"spec.training.optimizer.{name} = {momentum:g} has no effect: {schedule.name} sets the momentum"
-    return Remark(reasons.SCHEDULE_DIFFERS, fact, f"set {FIELD}.cycle_momentum to false")
+    parts = schedule_parts(FIELD, schedule_config(training.schedule))
+    warnings = (overridden_setting(field, part, training.optimizer) for field, part in parts)
+    return next(filter(None, warnings), None)
 
 
 def _unfinished_warmup(training: TrainingSpec, examples: int) -> Remark | None:

@@ -121,6 +121,26 @@ def reference_rates(steps: int, make) -> list[float]:
             {"name": "get_inverse_sqrt_schedule", "num_warmup_steps": 5},
             lambda o: transformers().get_inverse_sqrt_schedule(o, 5),
         ),
+        (
+            {"name": "get_wsd_schedule", "num_warmup_steps": "1e-1", "num_decay_steps": 0.2},
+            lambda o: transformers().get_wsd_schedule(o, 3, 6, 30),
+        ),
+        (
+            {"name": "get_wsd_schedule", "num_warmup_steps": 0, "num_decay_steps": 30},
+            lambda o: transformers().get_wsd_schedule(o, 0, 30, 30),
+        ),
+        (
+            {"name": "get_cosine_with_min_lr_schedule_with_warmup", "num_warmup_steps": 5, "min_lr": 0.1},
+            lambda o: transformers().get_cosine_with_min_lr_schedule_with_warmup(o, 5, 30, min_lr=0.1),
+        ),
+        (
+            {
+                "name": "get_cosine_with_min_lr_schedule_with_warmup",
+                "num_warmup_steps": 5,
+                "min_lr_rate": 0.1,
+            },
+            lambda o: transformers().get_cosine_with_min_lr_schedule_with_warmup(o, 5, 30, min_lr_rate=0.1),
+        ),
     ],
     ids=lambda value: value["name"] if isinstance(value, dict) else "",
 )
@@ -132,6 +152,17 @@ def test_a_schedule_without_a_length_equals_that_of_an_equally_long_loop(schedul
     assert rates(spec, [2] * 30) == expected
     assert rates(job(schedule, epochs=5), [2] * 30, batches=12) == expected
     assert rates(job(schedule, examples=60 * BATCH), [2] * 30) == expected
+
+
+@pytest.mark.parametrize("warmup_type", ["linear", "cosine", "1-sqrt"])
+@pytest.mark.parametrize("decay_type", ["linear", "cosine", "1-sqrt"])
+def test_warmup_stable_decay_has_the_shapes_of_transformers(warmup_type, decay_type):
+    arguments = {"num_warmup_steps": 7, "num_stable_steps": 5, "num_decay_steps": 11, "min_lr_ratio": 0.1}
+    arguments |= {"warmup_type": warmup_type, "decay_type": decay_type, "num_cycles": 0.4}
+    expected = reference_rates(30, lambda o: transformers().get_wsd_schedule(o, **arguments))
+    spec = job({"name": "get_wsd_schedule"} | arguments, epochs=1)  # a stream, of unknown length
+    assert length_problems(spec.training.schedule, None) == []
+    assert rates(spec, [2] * 30) == expected
 
 
 @pytest.mark.parametrize("later", [1, 4])
