@@ -27,6 +27,18 @@ def format_duration(seconds: float) -> str:
     return f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
 
 
+def format_short_duration(seconds: float) -> str:
+    """Format a duration for a table, in its two largest units like kubectl: `45s`, `5m16s` or `2d5h`."""
+    minutes, rest = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days}d{hours}h"
+    if hours:
+        return f"{hours}h{minutes}m"
+    return f"{minutes}m{rest}s" if minutes else f"{rest}s"
+
+
 def format_count(count: int, singular: str, plural: str = "") -> str:
     """Format a count with its noun: `1 gradient`, `1,200 gradients`, `2 crashes`."""
     if count == 1:

@@ -49,7 +49,8 @@ class TrainingMetrics(Struct, frozen=True, kw_only=True):
     iteration: int = 0
     """Number of updates applied so far."""
     eta_seconds: float | None = None
-    """Estimated seconds until training ends, at the current rate."""
+    """Estimated seconds until training ends, at the current rate. Unset if the job's length is unknown, and
+    while it is not training."""
     loss: float | None = None
     """Mean training loss of the gradients accepted in the last iteration."""
     gradient_norm: float | None = None

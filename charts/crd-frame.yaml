@@ -46,6 +46,10 @@ spec:
           type: string
           description: Iterations per second.
           jsonPath: .status.progress.rate
+        - name: Remaining
+          type: string
+          description: Estimated time until training ends.
+          jsonPath: .status.progress.remaining
         - name: Slow
           type: integer
           description: Number of workers that are persistently slow.
@@ -746,6 +750,10 @@ spec:
                   properties:
                     rate:
                       description: Iterations per second as text, such as 8.9/s.
+                      type: string
+                      maxLength: 64
+                    remaining:
+                      description: The value of etaSeconds as text, such as 3h20m.
                       type: string
                       maxLength: 64
                     best:

@@ -418,7 +418,7 @@ def test_kubectl_get_shows_the_jobs_progress(api: Api, namespace: str, job: str)
         "state": "Running",
         "conditions": [{**ready, "lastTransitionTime": "2026-01-01T00:00:00Z"}],
         "workers": {"ready": "6/6"},
-        "progress": {"iteration": 120, "rate": "8.9/s"},
+        "progress": {"iteration": 120, "rate": "8.9/s", "remaining": "5m16s"},
         "slow": 0,
     }
 
@@ -426,7 +426,8 @@ def test_kubectl_get_shows_the_jobs_progress(api: Api, namespace: str, job: str)
         api.patch("job", namespace, job, {"status": status}, "status")
         return api.kubectl("-n", namespace, "get", "bsj", job, "--no-headers").split()
 
-    wait(lambda: row()[1:7] == ["Running", "True", "6/6", "120", "8.9/s", "0"], explain=lambda: str(row()))
+    expected = ["Running", "True", "6/6", "120", "8.9/s", "5m16s", "0"]
+    wait(lambda: row()[1:8] == expected, explain=lambda: str(row()))
     assert job in api.kubectl("-n", namespace, "get", "all")
 
 

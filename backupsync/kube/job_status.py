@@ -12,7 +12,7 @@ from msgspec import Struct, structs, to_builtins
 
 from backupsync import reasons
 from backupsync.control_api import ShardStatus
-from backupsync.formatting import shorten
+from backupsync.formatting import format_short_duration, shorten
 from backupsync.kube import names
 from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
 from backupsync.lifecycle.types import JobCondition, JobStatus, RankHistory, Replica, ReplicaId
@@ -385,7 +385,24 @@ def _progress(memory: JobStatus, view: JobObservation, now: float) -> dict[str, 
     )
     if memory.active and (not _is_current(memory) or is_aggregator_silent(memory.conditions)):
         return _stored(progress, iterationsPerSecond=None, etaSeconds=None)
-    return _stored(progress, rate=f"{status.rate:.3g}/s" if math.isfinite(status.rate) else None)
+    seconds = remaining_seconds(memory)
+    return _stored(
+        progress,
+        rate=f"{status.rate:.3g}/s" if math.isfinite(status.rate) else None,
+        etaSeconds=seconds,
+        remaining=None if seconds is None else format_short_duration(seconds),
+    )
+
+
+def remaining_seconds(memory: JobStatus) -> float | None:
+    """Return the estimated time until training ends, or None if it is unknown or the job is not training."""
+    progress = memory.progress
+    if progress is None or progress.phase != "Training" or not _is_current(memory):
+        return None
+    if memory.halting_since is not None or is_aggregator_silent(memory.conditions):
+        return None
+    seconds = progress.eta_seconds
+    return seconds if seconds is not None and math.isfinite(seconds) else None
 
 
 def _stored(fields: Struct, **overrides: object) -> dict[str, Any]:

@@ -80,7 +80,8 @@ def render_progress(details: JobDetails, rows: int = MAX_ROWS, width: int | None
         waiting_for = local.waiting_for or ("starting …" if details.is_active else "")
         return Group(*parts, Text(waiting_for, style="dim"))
     if status is not None:
-        bar = progress_bar(status, is_rate_known=not is_aggregator_silent(details.job.conditions))
+        is_rate_known = details.is_active and not is_aggregator_silent(details.job.conditions)
+        bar = progress_bar(status, is_rate_known=is_rate_known)
         parts += [bar, metrics_line(status), *hang_lines(status, active=details.is_active)]
     elif not details.job.conditions:
         parts.append(Text("no operator has reconciled the job yet", style="dim"))

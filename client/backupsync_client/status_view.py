@@ -368,7 +368,7 @@ class Title(NamedTuple):
 def progress_bar(status: AggregatorStatus, *, is_rate_known: bool) -> RenderableType:
     """Render the progress bar with the iteration and, if they are known, the rate and remaining time.
 
-    `is_rate_known` is False while the aggregator does not answer, since the rate in `status` is then stale.
+    `is_rate_known` is False if the job has stopped or its aggregator is silent, so that `status` is stale.
     """
     share = fraction_done(status)
     bar = Table.grid(padding=(0, 1), expand=True)

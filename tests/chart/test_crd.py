@@ -50,7 +50,7 @@ def test_printer_columns_and_scale_read_fields_that_exist(crd, everything):
     for path in paths:
         assert re.sub(r"\[\?\(.*?\)\]", "[]", path).lstrip(".") in known, path
     assert [column["name"] for column in version["additionalPrinterColumns"]] == [
-        "State", "Ready", "Workers", "Iteration", "Rate", "Slow", "Age", "Message",
+        "State", "Ready", "Workers", "Iteration", "Rate", "Remaining", "Slow", "Age", "Message",
     ]  # fmt: skip
 
 

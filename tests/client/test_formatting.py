@@ -1,5 +1,6 @@
 """How the lines of a job's status are wrapped."""
 
+from backupsync.formatting import format_short_duration
 from backupsync_client.formatting import wrap_lines
 
 
@@ -14,3 +15,10 @@ def test_wrapping_keeps_commands_whole_and_indentation_as_it_is():
         "",
         "  12% gc",
     ]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"), [(0.2, "0s"), (59.7, "1m0s"), (316, "5m16s"), (12_000, "3h20m"), (191_000, "2d5h")]
+)
+def test_a_short_duration_has_its_two_largest_units(seconds, text):
+    assert format_short_duration(seconds) == text

@@ -105,7 +105,7 @@ def views_of(world):
 def test_the_status_has_no_rate_and_claims_a_standstill_only_if_it_is_known(make_world, workers):
     status = status_of(make_world())
     assert status["workers"]["ready"] == workers
-    assert not status["progress"].keys() & {"rate", "iterationsPerSecond", "etaSeconds"}
+    assert not status["progress"].keys() & {"rate", "iterationsPerSecond", "etaSeconds", "remaining"}
     assert status["progress"]["iteration"] > 0
 
 
@@ -135,3 +135,12 @@ def test_the_figures_return_with_the_aggregator(make_world):
     status = status_of(world)
     assert status["workers"]["ready"] == "3/3"
     assert "rate" in status["progress"]
+
+
+@pytest.mark.parametrize("phase", ["Running", "Suspended", "Failed"])
+def test_only_a_running_job_shows_its_time_remaining(phase):
+    world = training(World())
+    world.status = structs.replace(world.status, phase=phase)
+    table, _, statuses = views_of(world)
+    assert ("1m15s" in table) == (phase == "Running")
+    assert ["1:15 left" in text for text in statuses] == [phase == "Running"] * 2

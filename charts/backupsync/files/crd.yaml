@@ -46,6 +46,10 @@ spec:
       type: string
       description: Iterations per second.
       jsonPath: .status.progress.rate
+    - name: Remaining
+      type: string
+      description: Estimated time until training ends.
+      jsonPath: .status.progress.remaining
     - name: Slow
       type: integer
       description: Number of workers that are persistently slow.
@@ -3136,7 +3140,9 @@ spec:
                     type: integer
                     format: int64
                   etaSeconds:
-                    description: Estimated seconds until training ends, at the current rate.
+                    description: >-
+                      Estimated seconds until training ends, at the current rate. Unset if the job's length
+                      is unknown, and while it is not training.
                     type: number
                   loss:
                     description: Mean training loss of the gradients accepted in the last iteration.
@@ -3489,6 +3495,10 @@ spec:
                     format: date-time
                   rate:
                     description: Iterations per second as text, such as 8.9/s.
+                    type: string
+                    maxLength: 64
+                  remaining:
+                    description: The value of etaSeconds as text, such as 3h20m.
                     type: string
                     maxLength: 64
               jobTime:

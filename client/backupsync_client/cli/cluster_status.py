@@ -11,6 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync import reasons
+from backupsync.formatting import format_short_duration
 from backupsync.kube.job_status import is_aggregator_silent, live_workers_if_known, workers_column
 from backupsync.report.comparison import disambiguate
 from backupsync_client.cluster import Client, ClusterError, Forbidden
@@ -53,14 +54,16 @@ def render_job(job: Job, rows: int = MAX_ROWS, now: datetime | None = None) -> R
 def render_jobs(jobs: list[Job], *, namespaces: bool, now: datetime | None = None) -> RenderableType:
     """Render jobs as a table, like `kubectl get`. With `namespaces`, it has a NAMESPACE column."""
     now = now or datetime.now(UTC)
-    headings = ("JOB", "STATE", "WORKERS", "ITERATION", "RATE", "AGE")
+    headings = ("JOB", "STATE", "WORKERS", "ITERATION", "RATE", "REMAINING", "AGE")
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     for title in (*(["NAMESPACE"] if namespaces else []), *headings):
-        table.add_column(title, no_wrap=True, justify="right" if title in ("ITERATION", "RATE") else "left")
+        is_number = title in ("ITERATION", "RATE", "REMAINING")
+        table.add_column(title, no_wrap=True, justify="right" if is_number else "left")
     for job in jobs:
         progress = job.progress
         total = f"/{count(progress.iterations)}" if progress and progress.iterations else ""
         rate = f"{progress.iterations_per_second:.3g}/s" if progress and _has_current_rate(job) else "–"
+        seconds = progress.eta_seconds if progress and _has_current_rate(job) else None
         cells: tuple[RenderableType, ...] = (
             *([job.namespace] if namespaces else []),
             job.name,
@@ -68,6 +71,7 @@ def render_jobs(jobs: list[Job], *, namespaces: bool, now: datetime | None = Non
             workers_column(live_workers_if_known(job.workers.live, job.conditions), job.workers.desired),
             f"{count(progress.iteration)}{total}" if progress else "–",
             rate,
+            "–" if seconds is None else format_short_duration(seconds),
             age(job.created, now),
         )
         table.add_row(*cells)

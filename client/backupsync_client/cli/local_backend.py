@@ -13,8 +13,9 @@ from rich.table import Table
 
 from backupsync.errors import BackupSyncError
 from backupsync.file_status import exists, names_in
+from backupsync.formatting import format_short_duration
 from backupsync.kube import names
-from backupsync.kube.job_status import job_time
+from backupsync.kube.job_status import job_time, remaining_seconds
 from backupsync.lifecycle.state.straggler_status import applied_rule
 from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats
@@ -205,7 +206,8 @@ class LocalBackend(Struct, frozen=True):
             raise BackupSyncError(
                 "--all-namespaces and --local are mutually exclusive: local jobs have no namespace"
             )
-        table = Table("JOB", "PHASE", "ITERATION", "RUNNING", box=None, padding=(0, 2), header_style="dim")
+        headings = ("JOB", "PHASE", "ITERATION", "REMAINING", "RUNNING")
+        table = Table(*headings, box=None, padding=(0, 2), header_style="dim")
         rows = []
         for directory in job_directories(self.root):
             status = directory.read_status()
@@ -213,7 +215,9 @@ class LocalBackend(Struct, frozen=True):
             iteration = status.progress.iteration if status.progress else None
             rows.append({"name": directory.name, "state": status.phase, "iteration": iteration, "pid": pid})
             shown = "-" if iteration is None else str(iteration)
-            table.add_row(directory.name, status.phase, shown, f"pid {pid}" if pid else "no")
+            seconds = remaining_seconds(status) if pid else None
+            remaining = "-" if seconds is None else format_short_duration(seconds)
+            table.add_row(directory.name, status.phase, shown, remaining, f"pid {pid}" if pid else "no")
         return CommandResult(text=table, data=rows)
 
     def status(self, job: str, *, follow: bool) -> CommandResult:

@@ -251,7 +251,7 @@ class StatusWriter:
     async def _write(self, record: JobRecord, memory: JobStatus, view: StatusInputs) -> bool:
         status = status_of(memory, view, record.base, self._clock())
         if memory.progress == record.written.progress and "progress" in record.base:
-            status["progress"] = record.base["progress"]  # keeps its lastUpdateTime
+            status["progress"]["lastUpdateTime"] = record.base["progress"].get("lastUpdateTime")
         changed = await self._patch(record, status)
         record.written = memory
         return changed

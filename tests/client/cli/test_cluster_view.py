@@ -148,9 +148,10 @@ def test_an_unreconciled_job_is_shown_as_such():
 
 def test_jobs_are_a_table():
     text = drawn(render_jobs([job(), job_of(OBJECT)], namespaces=True, now=NOW))
-    assert text.split("\n")[0].split() == ["NAMESPACE", "JOB", "STATE", "WORKERS", "ITERATION", "RATE", "AGE"]
-    assert text.split("\n")[1].split() == ["team", "digits", "Running", "5/6", "212/400", "8.92/s", "3m"]
-    assert text.split("\n")[2].split() == ["team", "digits", "Pending", "0/0", "–", "–", "3m"]
+    headings, running, pending = (line.split() for line in text.splitlines())
+    assert headings == ["NAMESPACE", "JOB", "STATE", "WORKERS", "ITERATION", "RATE", "REMAINING", "AGE"]
+    assert running == ["team", "digits", "Running", "5/6", "212/400", "8.92/s", "21s", "3m"]
+    assert pending == ["team", "digits", "Pending", "0/0", "–", "–", "–", "3m"]
 
 
 def test_the_one_line_status():

@@ -1,10 +1,14 @@
-"""Concurrent writes of one job's status build on each other."""
+"""Writes of one job's status build on each other, and leave nothing stale."""
 
 import asyncio
+import itertools
 from typing import Any
 
+import pytest
 from documents import merged
+from msgspec import structs
 
+from backupsync.control_api import AggregatorStatus
 from backupsync.lifecycle.types import JobStatus
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.status.writer import JobRecord, StatusWriter
@@ -45,5 +49,33 @@ def test_a_progress_update_never_reverts_a_concurrent_transition() -> None:
         api.go.set()
         await asyncio.gather(reconciling, progress)
         assert api.status["state"] == "Succeeded"
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize(
+    "change", [{"phase": "Suspended"}, {"phase": "Failed"}, {"phase": "Succeeded"}, {"halting_since": 990.0}]
+)
+def test_the_time_remaining_costs_no_write_and_goes_when_the_job_stops(change: dict[str, Any]) -> None:
+    async def body() -> None:
+        api = SlowApi()
+        api.go.set()
+        times = itertools.count(1000.0, 10.0)
+        writer = StatusWriter(api, lambda: next(times))  # type: ignore[arg-type]
+        record = JobRecord(Key("default", "digits"), {"metadata": {"uid": "u", "resourceVersion": "1"}})
+        running = JobStatus(phase="Running")
+        progress = AggregatorStatus(
+            job="digits", uid="u", epoch=running.aggregator.attempt, phase="Training", eta_seconds=12_000.0
+        )
+        running = structs.replace(running, progress=progress)
+        record.memory, record.view = running, view()
+        await writer.write(record, running, view())
+        assert api.status["progress"]["remaining"] == "3h20m"
+        written_at = api.status["progress"]["lastUpdateTime"]
+        assert not await writer.write_progress(record, progress)
+
+        await writer.write(record, structs.replace(running, **change), view())
+        assert not api.status["progress"].keys() & {"remaining", "etaSeconds"}
+        assert api.status["progress"]["lastUpdateTime"] == written_at
 
     asyncio.run(body())
