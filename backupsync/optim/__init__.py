@@ -1,1 +1,1 @@
-"""Builds the manifest's optimizer, for the aggregator and for workers with local steps. Needs torch."""
+"""Builds optimizers, from the manifest or from a description of the program's. Needs torch."""

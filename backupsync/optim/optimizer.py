@@ -37,7 +37,7 @@ class MixedOptimizer(torch.optim.Optimizer):
             part.param_groups = [group]
             part.state = self.state
 
-    # Unwrapped to avoid importing torch's compiler; see `_uncompiled`.
+    # Unwrapped to avoid importing torch's compiler; see `uncompiled`.
     add_param_group = inspect.unwrap(torch.optim.Optimizer.add_param_group)
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]
@@ -122,18 +122,18 @@ def build(
     if len(set(kinds)) > 1:
         return _Mixed([group | {KIND: kind} for group, kind in zip(parameter_groups, kinds, strict=True)])
     base = {key: value for key, value in parameter_groups[0].items() if key != "params"}
-    return _uncompiled(kinds[0])(parameter_groups, **base, **(options or _fastest(kinds[0])))
+    return uncompiled(kinds[0])(parameter_groups, **base, **(options or fastest(kinds[0])))
 
 
 class _Mixed(MixedOptimizer):
     @staticmethod
     def make(kind: str, group: dict[str, Any]) -> torch.optim.Optimizer:
-        optimizer_class: Callable[..., torch.optim.Optimizer] = _uncompiled(kind)
-        return optimizer_class([group], lr=group["lr"], **_fastest(kind))
+        optimizer_class: Callable[..., torch.optim.Optimizer] = uncompiled(kind)
+        return optimizer_class([group], lr=group["lr"], **fastest(kind))
 
 
 @functools.cache
-def _uncompiled(name: str) -> type[torch.optim.Optimizer]:
+def uncompiled(name: str) -> type[torch.optim.Optimizer]:
     """Return the optimizer class without torch's compiler, profiler and `no_grad` wrappers.
 
     The first wrapper imports the compiler, which costs over a second and some 100 MB. The others each take as
@@ -149,7 +149,8 @@ def _uncompiled(name: str) -> type[torch.optim.Optimizer]:
 
 
 @functools.cache
-def _fastest(name: str) -> dict[str, Any]:
+def fastest(name: str) -> dict[str, Any]:
+    """Return the arguments that select the fastest implementation of a class of `torch.optim`."""
     parameters = inspect.signature(optimizer_classes()[name]).parameters
     if "fused" in parameters:
         return {"fused": True}
