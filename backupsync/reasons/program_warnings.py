@@ -32,8 +32,15 @@ OPTIMIZER_IGNORED = groups.PROGRAM_WARNINGS.declare(
     "The program's own optimizer or schedule has no effect, and [cannot be "
     "compared](../advanced/coming-from-ddp.md#leftover-training-code) with the one in the manifest, which "
     "the job follows. Or the program saves the empty state of its optimizer.",
-    remedy="Check `training.optimizer` and `training.schedule`, and remove the program's own. DDP mode keeps "
-    "a script's own.",
+    remedy="Check `training.optimizer` and `training.schedule`, and remove the program's own. Or remove "
+    "`training.optimizer`, and [define both in the `Program`](../advanced/optimizers.md). DDP mode keeps a "
+    "script's own.",
+)
+PARAMETERS_IN_NO_GROUP = groups.PROGRAM_WARNINGS.declare(
+    "ParametersInNoGroup",
+    "Some parameters require a gradient, but are in no group of [the program's "
+    "optimizer](../advanced/optimizers.md). Their gradients are computed and sent, and never applied.",
+    remedy="Add them to a group in `optimizer`, or freeze them with `requires_grad_(False)`.",
 )
 METHOD_IGNORED = groups.PROGRAM_WARNINGS.declare(
     "MethodIgnored",

@@ -39,6 +39,7 @@ class Patch(Enum):
     OVERLAP = "os.register_at_fork sys.settrace Module.__call__"
     IGNORED_CODE = """Optimizer.add_param_group Optimizer.state_dict register_optimizer_step_pre_hook
         LRScheduler.step GradScaler.scale clip_grad_norm_ clip_grad_value_ clip_grads_with_norm_"""
+    OPTIMIZER_ARGUMENTS = "Optimizer.__new__"
     DDP_RANKS = "init_process_group DistributedSampler.__init__"
     DDP_SKIPPING = "_pre_forward _post_forward _register_accum_grad_hook autograd.backward"
     DDP_OBSERVATION = """GradScaler.scale Tensor.register_hook Tensor.retain_grad Parameter.grad

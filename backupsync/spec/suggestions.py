@@ -204,3 +204,11 @@ def _process_count(spec: Spec) -> int:
 def kept_by_ddp_mode(what: str) -> str:
     """Return a hint for an error message, which says that in DDP mode a script can keep its own `what`."""
     return f"DDP mode (spec.program.ddp) keeps a script's own {what}"
+
+
+def in_program_or_ddp_mode(what: str) -> str:
+    """Return a hint for an error message, which says where an optimizer or a schedule can be Python code."""
+    return (
+        "Without spec.training.optimizer, a Program defines the methods optimizer(self, model) and "
+        f"schedule(self, optimizer, step). {kept_by_ddp_mode(what)}"
+    )

@@ -173,7 +173,7 @@ def test_an_optimizer_for_a_part_of_the_model_is_refused_at_the_first_loss(aggre
         model=lambda self: nn.Linear(2, 1),
         dataset=lambda self: line_data(),
         loss=lambda self, model, batch: square(model, batch),
-        optimizer=lambda self, model: optim.SGD([model.weight], 0.1),
+        configure_optimizers=lambda self, model: optim.SGD([model.weight], 0.1),
     )
     worker = start(body=lambda session: train(session, program))
     aggregator.welcome()

@@ -35,6 +35,7 @@ from backupsync_worker.connection.membership import RestartRequired, exit_code
 from backupsync_worker.connection.shards import ShardsUnreachable
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
+from backupsync_worker.optimizer.arguments import record_arguments
 from backupsync_worker.program import Program, build_dataset, build_model, example_lengths, load_program
 from backupsync_worker.runtime.debugging import DEBUGGING, quitting_pdb_raises
 from backupsync_worker.runtime.gil_watchdog import WATCHDOG
@@ -105,6 +106,8 @@ def _run_worker(launch: WorkerLaunch) -> int:
 def run_user_code(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) -> int:
     """Run the user's Program, or a script that calls `join()`, and return the exit code."""
     ignored_training_code.install_torch_hooks()
+    if spec.has_program_optimizer:
+        record_arguments()  # the program may construct its optimizer before the job asks for it
     seed_loaders_per_process(launch, spec, _loader_check, _between_tickets, local_rank)
     if spec.program.script is None:
         return run_program(launch, spec.program)
@@ -178,6 +181,7 @@ def train(session: Session, program: Program) -> None:
     session.program = program
     evaluate = getattr(program, "evaluate", None)
     collate = getattr(program, "collate", None)
+    session.optimizer = session.checks.load_optimizer(program, model)
     session.checks.check_methods(program, model, dataset)
     model = session.attach(model, dataset, evaluate, collate, partial(example_lengths, program))
     KEPT_GENERATORS.collect(program=program)

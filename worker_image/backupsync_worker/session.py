@@ -30,6 +30,7 @@ from backupsync_worker.data.length_groups import GROUP_BY_LENGTH_FIELD
 from backupsync_worker.multiprocess.coordination import Follower
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
 from backupsync_worker.multiprocess.worker_loops import FollowerMembership, create_worker_loop
+from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
 from backupsync_worker.runtime.signals_and_restart import STOP, Stopped, StopRequest
 from backupsync_worker.telemetry.logged_values import LoggedValues
@@ -107,6 +108,8 @@ class Session:
         self.closed = False
         self.program: object = None
         """The `Program` that this session trains, if any."""
+        self.optimizer: ProgramOptimizer | None = None
+        """That program's own optimizer; None if the job has the manifest's."""
         self.custom_loop = True
         """Whether the script has its own loop, and so may read its model after `push`. If not, as for a
         `Program`, parameters in shared memory are updated in place."""
@@ -261,6 +264,7 @@ class Session:
         loop = create_worker_loop(
             self._group, self.notice, self._launch, self._spec, self._member, flat, evaluator, collate
         )
+        loop.optimizer = self.optimizer
         self._loop = loop
         self._steps = StepRunner(self._spec, self._member, flat, loop, self._logged)
         return loop

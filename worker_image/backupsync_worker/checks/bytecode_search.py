@@ -10,10 +10,30 @@ from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
+from torch.utils.data import Sampler, default_collate
+
 from backupsync.runtime.program_digests import is_user_file
 
 _READS: Final = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
 _FRAMEWORKS: Final = frozenset({"torch", "lightning", "pytorch_lightning", "backupsync_worker"})
+_LIGHTNING: Final = ("lightning", "pytorch_lightning")
+"""Packages whose base classes define methods such as `configure_optimizers` as placeholders."""
+
+
+def defines(owner: object, name: str) -> bool:
+    """Whether `owner` has a method called `name`, other than a placeholder.
+
+    This runs no property, and ignores other objects of that name, such as a noise `scheduler`.
+    """
+    member = inspect.getattr_static(owner, name, None)
+    if str(getattr(member, "__module__", "")).partition(".")[0] in _LIGHTNING:
+        return False
+    if getattr(member, "__func__", member) is default_collate:
+        return False
+    if isinstance(member, Sampler):
+        return True
+    is_method = inspect.isfunction(member) or isinstance(member, staticmethod | classmethod)
+    return is_method or (name == "collate_fn" and callable(member))  # collators are often objects
 
 
 def used_attributes(
@@ -24,6 +44,19 @@ def used_attributes(
     Every method of `objects` and of a class that is reached counts as called, except those that
     `unless_called` names. Other installed packages than those of the program and `objects` are not searched.
     """
+    return {name for _, read in _reached(program, methods, objects, unless_called) for name in read}
+
+
+def mentions_text(text: str, program: object, methods: Iterable[str], objects: Iterable[object]) -> bool:
+    """Whether `text` is a constant in the code that `used_attributes` would search."""
+    functions = (function for function, _ in _reached(program, methods, objects, ()))
+    return any(text in code.co_consts for function in functions for code in _codes(function.__code__))
+
+
+def _reached(
+    program: object, methods: Iterable[str], objects: Iterable[object], unless_called: Collection[str]
+) -> Iterator[tuple[FunctionType, set[str]]]:
+    """Yield each function that is reached, with the attributes that it reads."""
     kinds = {type(each) for each in objects}
     packages = {
         base.__module__.partition(".")[0] for kind in (type(program), *kinds) for base in kind.__mro__
@@ -43,7 +76,14 @@ def used_attributes(
             waiting += referenced
             waiting += [member for name in read - names for member in _members(program, name)]
             names |= read
-    return names
+            yield value, read
+
+
+def _codes(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _codes(constant)
 
 
 def _members(program: object, name: str) -> list[object]:
@@ -84,10 +124,7 @@ def _references(function: FunctionType) -> tuple[set[str], list[object]]:
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # it is still empty
             referenced.append(cell.cell_contents)
-    codes = [function.__code__]
-    while codes:
-        code = codes.pop()
-        codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    for code in _codes(function.__code__):
         if "getattr" in code.co_names:
             read.update(constant for constant in code.co_consts if isinstance(constant, str))
         imported = [vars(sys.modules[name]) for name in code.co_names if sys.modules.get(name)]

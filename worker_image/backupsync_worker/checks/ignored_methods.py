@@ -8,12 +8,12 @@ from typing import Any, Final
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
-from torch.utils.data import ChainDataset, DataLoader, Dataset, IterableDataset, Sampler, default_collate
+from torch.utils.data import ChainDataset, DataLoader, Dataset, IterableDataset
 
 from backupsync import reasons
 from backupsync.reasons import Notice
 from backupsync.spec import TrainingSpec
-from backupsync_worker.checks.bytecode_search import used_attributes
+from backupsync_worker.checks.bytecode_search import defines, used_attributes
 from backupsync_worker.checks.ignored_training_code import first_rates, refusal_for
 from backupsync_worker.checks.manifest_counterparts import (
     Counterparts,
@@ -21,15 +21,23 @@ from backupsync_worker.checks.manifest_counterparts import (
     StandInOptimizer,
     is_declarable,
 )
+from backupsync_worker.checks.optimizer_methods import CALLED_METHODS, overridden_methods
+from backupsync_worker.optimizer.description import USE_SCHEDULE
+from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 
-_TRAINING_METHODS: Final = ("__init__", "__post_init__", "model", "dataset", "loss", "collate", "lengths")
 _COLLATE: Final = "define the Program's method collate(self, examples)"
 _OPTIMIZERS: Final = ("configure_optimizers", "optimizer")
 _SCHEDULERS: Final = ("scheduler", "lr_scheduler")
 _REPLACEMENTS: Final = {
     "collate_fn": _COLLATE,
-    **dict.fromkeys(_OPTIMIZERS, "set spec.training.optimizer and spec.training.schedule"),
-    **dict.fromkeys(_SCHEDULERS, "set spec.training.schedule"),
+    **dict.fromkeys(
+        _OPTIMIZERS,
+        "define optimizer(self, model), or set spec.training.optimizer and spec.training.schedule",
+    ),
+    **dict.fromkeys(
+        _SCHEDULERS,
+        "set spec.training.schedule, or define schedule(self, optimizer, step) beside optimizer(self, model)",
+    ),
     **dict.fromkeys(("sampler", "batch_sampler"), "draw the examples in the dataset's __getitem__"),
 }
 """The methods that would change the trained model, with what to do instead."""
@@ -39,21 +47,23 @@ _EPOCH_IN_DATASET: Final = (
     "backupsync.current_iteration().epoch in loss()"
 )
 _EPOCH_IN_CHAIN: Final = "give the outermost IterableDataset a set_epoch() that calls it"
-_FRAMEWORKS: Final = ("lightning", "pytorch_lightning")
-"""Packages whose base classes define methods such as `configure_optimizers` as placeholders. A Program that
-only inherits one is accepted."""
 
 
 def check_methods(
-    program: object, model: nn.Module, dataset: Any, training: TrainingSpec, notice: Notice
+    program: object,
+    model: nn.Module,
+    dataset: Any,
+    training: TrainingSpec,
+    notice: Notice,
+    optimizer: ProgramOptimizer | None = None,
 ) -> list[Optimizer]:
     """Raise ProgramError if a Program has a method or an optimizer that would change the model if it ran.
 
     It is accepted if the program uses it itself, or the manifest's `training` does the same. Methods that a
-    plain loop may not call either, such as `set_epoch`, get one warning through `notice`. Returns the
-    optimizers that the manifest's replaces.
+    plain loop may not call either, such as `set_epoch`, get one warning through `notice`. `optimizer` is
+    the job's, if the program has built it. Returns the optimizers that the manifest's replaces.
     """
-    check = _MethodCheck(program, model, dataset, training)
+    check = _MethodCheck(program, model, dataset, training, optimizer)
     if refusal := refusal_for(check.differences(), notice):
         raise refusal
     if advice_by_method := dict(check.doubtful_methods()):
@@ -67,7 +77,14 @@ def _never_called(advice_by_method: dict[str, str]) -> tuple[str, str]:
 
 
 class _MethodCheck:
-    def __init__(self, program: object, model: nn.Module, dataset: Any, training: TrainingSpec) -> None:
+    def __init__(
+        self,
+        program: object,
+        model: nn.Module,
+        dataset: Any,
+        training: TrainingSpec,
+        optimizer: ProgramOptimizer | None,
+    ) -> None:
         self._program = program
         self._name = type(program).__name__
         self._model = model
@@ -75,11 +92,15 @@ class _MethodCheck:
         self._datasets = list(_with_wrapped(dataset, set()))
         self._training = training
         self._counterparts = Counterparts(model, training)
+        self._optimizer = optimizer
+        self._called = list(CALLED_METHODS)
+        if optimizer is not None:
+            self._called += ["optimizer", "schedule"]
         self.replaced: list[Optimizer] = []
 
     def _is_used(self, name: str, *, in_training: bool = False) -> bool:
         """Whether the program's own code reads an attribute `name`; with `in_training`, not to evaluate."""
-        methods = _TRAINING_METHODS if in_training else (*_TRAINING_METHODS, "evaluate")
+        methods = self._called if in_training else [*self._called, "evaluate"]
         objects = [*self._model.modules(), *self._datasets]
         unless_called = {*_REPLACEMENTS, *_VALIDATION_METHODS, "evaluate"}
         return name in used_attributes(self._program, methods, objects, unless_called)
@@ -89,15 +110,21 @@ class _MethodCheck:
         if getattr(self._program, "collate", None) is None:
             for owner in (self._program, *self._datasets):
                 # A DataLoader in place of a dataset has its own error.
-                if _defines(owner, "collate_fn") and not isinstance(owner, DataLoader):
+                if defines(owner, "collate_fn") and not isinstance(owner, DataLoader):
                     yield f"{type(owner).__name__}.collate_fn()"
 
     def differences(self) -> Iterator[Difference]:
         """Yield what the program's unused methods, and the optimizers that it keeps, would do otherwise."""
+        if self._optimizer is None:
+            yield from overridden_methods(self._program, self._is_used)
         ignored = {name: _COLLATE for name in self._collators() if not self._is_used("collate_fn")}
         found: list[Difference] = []
         for name, advice in _REPLACEMENTS.items():
-            if name == "collate_fn" or not _defines(self._program, name) or self._is_used(name):
+            if (
+                name in ("collate_fn", *self._called)
+                or not defines(self._program, name)
+                or self._is_used(name)
+            ):
                 continue
             method = f"{self._name}.{name}()"
             if (built := self._call(name)) is None:
@@ -110,7 +137,7 @@ class _MethodCheck:
             yield Difference(fact, f"{remedy}. Remove or rename a method that is not meant for this job")
         yield from found
         for name, value in list(getattr(self._program, "__dict__", {}).items()):
-            if not self._is_for_model(value):
+            if not self._is_for_model(value) or self._is_the_jobs(value):
                 continue
             # A differentiable inner loop, for example, takes only its settings from an optimizer.
             is_used = self._is_used(name)
@@ -121,6 +148,8 @@ class _MethodCheck:
 
     def _call(self, name: str) -> list[Any] | None:
         """Return the optimizers and schedulers that a method builds, or None if that cannot be found out."""
+        if self._training.optimizer is None:  # there is nothing to compare them with
+            return None
         if name in _OPTIMIZERS:
             attempts: list[tuple[Any, ...]] = [(), (self._model,), (self._model.parameters(),)]
         elif name in _SCHEDULERS:
@@ -141,6 +170,12 @@ class _MethodCheck:
         held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         return not held.isdisjoint(map(id, self._model.parameters()))
 
+    def _is_the_jobs(self, value: object) -> bool:
+        """Whether `value` is one of the job's optimizers, or a scheduler that `schedule` may apply to one."""
+        if self._optimizer is None or _optimizer_of(value) not in self._optimizer.optimizers:
+            return False
+        return isinstance(value, Optimizer) or self._optimizer.description.has_schedule
+
     def _compare(self, context: str, built: list[Any]) -> Iterator[Difference]:
         for difference in self._differences_of(built):
             yield difference._replace(fact=f"{context}: {difference.fact}")
@@ -152,6 +187,8 @@ class _MethodCheck:
             assert optimizer is not None
             if not self._is_for_model(value):
                 yield Difference("it optimizes other parameters than those of model()", "remove it")
+            elif self._optimizer is not None and value is not optimizer:
+                yield Difference(f"the program's {type(value).__name__} has no effect", USE_SCHEDULE)
             elif is_declarable(value) or isinstance(value, LambdaLR):
                 yield from counterparts.of_scheduler(value)
             elif value is not optimizer:
@@ -164,13 +201,13 @@ class _MethodCheck:
             if not self._is_used("collate_fn", in_training=True):
                 yield name, _COLLATE
         for name in _VALIDATION_METHODS if getattr(self._program, "evaluate", None) is None else ():
-            if _defines(self._program, name) and not self._is_used(name):
+            if defines(self._program, name) and not self._is_used(name):
                 yield f"{self._name}.{name}()", "define evaluate(self, model)"
         is_stream = isinstance(self._dataset, IterableDataset)
         if not is_stream or not hasattr(self._dataset, "set_epoch"):
             advice = _EPOCH_IN_CHAIN if is_stream else _EPOCH_IN_DATASET
             for part in self._datasets:
-                if _defines(part, "set_epoch"):
+                if defines(part, "set_epoch"):
                     yield f"{type(part).__name__}.set_epoch()", advice
 
 
@@ -190,22 +227,6 @@ def _optimizers_in(result: object) -> Iterator[Any]:
             yield from _optimizers_in(part)
     elif _optimizer_of(result) is not None:
         yield result
-
-
-def _defines(owner: object, name: str) -> bool:
-    """Whether `owner` has a method called `name`.
-
-    This runs no property, and ignores other objects of that name, such as a noise `scheduler`.
-    """
-    member = inspect.getattr_static(owner, name, None)
-    if str(getattr(member, "__module__", "")).partition(".")[0] in _FRAMEWORKS:
-        return False
-    if getattr(member, "__func__", member) is default_collate:
-        return False
-    if isinstance(member, Sampler):
-        return True
-    is_method = inspect.isfunction(member) or isinstance(member, staticmethod | classmethod)
-    return is_method or (name == "collate_fn" and callable(member))  # collators are often objects
 
 
 def _with_wrapped(dataset: Any, seen: set[int]) -> Iterator[Any]:

@@ -1,7 +1,7 @@
 """Refuses training code that a job would ignore: optimizers, schedulers, clipping and loss scaling.
 
-The manifest defines all of these. Hooks in torch detect when a program still uses its own on the attached
-model, which is accepted if the manifest does the same.
+The manifest defines all of these, or a Program's methods the first two. Hooks in torch detect when a
+program still applies its own to the attached model, which is accepted if the manifest does the same.
 """
 
 import functools
@@ -33,6 +33,8 @@ from backupsync_worker.checks.manifest_counterparts import (
     only_measures,
 )
 from backupsync_worker.checks.running_loops import receivers_in_running_loops
+from backupsync_worker.optimizer.description import USE_SCHEDULE
+from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.tensors.model_checks import graph_leaves, graph_nodes
 
 _PACKAGES: Final = ("lightning", "pytorch_lightning")
@@ -53,6 +55,8 @@ _HOOKS: Final = (
 """The name prefixes of the hooks that a Lightning Trainer calls during training. A model that overrides one
 but trains without a Trainer gets a warning."""
 _NOT_TRAINING: Final = ("validation_", "test_", "predict_", "on_validation_", "on_test_", "on_predict_")
+_NAMED_PARAMETERS: Final = 5
+"""How many parameters a warning lists."""
 _SCALED: Final = "backupsync_scaled"
 """The key in the metadata of an autograd node that marks it as a GradScaler's multiplication."""
 
@@ -123,16 +127,23 @@ class IgnoredCodeCheck:
     """
 
     def __init__(
-        self, model: nn.Module, spec: JobSpec, notice: Notice, replaced: Sequence[Optimizer] = ()
+        self,
+        model: nn.Module,
+        spec: JobSpec,
+        notice: Notice,
+        replaced: Sequence[Optimizer] = (),
+        optimizer: ProgramOptimizer | None = None,
     ) -> None:
         """Start watching for optimizers, schedulers and clipping that the program itself applies to `model`.
 
-        `notice` reports a warning. `replaced` are a Program's optimizers, which nothing steps. Raises
-        ProgramError if DistributedDataParallel already averages the model's gradients.
+        `notice` reports a warning. `replaced` are a Program's optimizers, which nothing steps, and
+        `optimizer` is the job's if the program has built it. Raises ProgramError if DistributedDataParallel
+        already averages the model's gradients.
         """
         self._notice = notice
         self._spec = spec
         self._replaced = replaced
+        self._optimizer = optimizer
         self._has_loss = False
         self._counterparts = Counterparts(model, spec.training)
         self.closed = False
@@ -191,13 +202,15 @@ class IgnoredCodeCheck:
         model_parameters = self._model_parameters_of(optimizer)
         if not model_parameters:
             return
+        if self._optimizer is not None and optimizer in self._optimizer.optimizers:
+            fact = f"{type(optimizer).__name__}.step(): the job steps the program's optimizer itself"
+            self._refuse([Difference(fact, "remove the call")])
         closure = next(iter(arguments[1:]), None) or keywords.get("closure")  # arguments[0] is the optimizer
         if closure is not None or any(parameter.grad is not None for parameter in model_parameters):
             raise ProgramError(
                 f"{type(optimizer).__name__}.step(): would change the model's parameters on this worker "
                 "alone; call session.push(loss) instead, or return the loss from a Program's loss(), and "
-                "configure the optimizer in spec.training.optimizer. That loses a closure, and any update "
-                f"rule that torch.optim lacks. {KEPT}"
+                f"configure the optimizer in spec.training.optimizer. That loses a closure. {KEPT}"
             )
         self._refuse(self._counterparts.of_optimizer(optimizer, first_rates(optimizer)))
         if self._reached:
@@ -206,6 +219,9 @@ class IgnoredCodeCheck:
     def on_scheduler_step(self, scheduler: Any) -> None:
         """Compare the program's scheduler with the manifest, if its optimizer is for the job's model."""
         optimizer = getattr(scheduler, "optimizer", None)
+        if self._optimizer is not None and not self.closed and self._model_parameters_of(optimizer):
+            fact = f"the program's {type(scheduler).__name__} is an LRScheduler, which counts its own steps"
+            self._refuse([Difference(f"{fact} in each worker", USE_SCHEDULE)])
         is_being_created = getattr(scheduler, "last_epoch", None) == -1
         if is_being_created or id(scheduler) in self._compared_schedulers:
             return
@@ -225,12 +241,29 @@ class IgnoredCodeCheck:
                 if isinstance(receiver, lr_scheduler.LRScheduler):
                     self.on_scheduler_step(receiver)
 
+    def _report_ungrouped(self) -> None:
+        """Warn of trainable parameters that the program's optimizer lacks, also once they are unfrozen."""
+        ungrouped = {} if self._optimizer is None else self._optimizer.ungrouped
+        if names := [name for parameter, name in ungrouped.items() if parameter.requires_grad]:
+            more = f" and {len(names) - _NAMED_PARAMETERS} more" if len(names) > _NAMED_PARAMETERS else ""
+            self._notice(
+                reasons.PARAMETERS_IN_NO_GROUP,
+                f"no group of the program's optimizer has {', '.join(names[:_NAMED_PARAMETERS])}{more}, so "
+                "the job does not train them",
+                "add them to a group in optimizer(), or freeze them with requires_grad_(False)",
+            )
+
     def _is_idle(self, optimizer: Any) -> bool:
         """Whether this optimizer for the job's model has existed during training, and has no state."""
+        if self._optimizer is not None:
+            return optimizer in self._optimizer.optimizers
         return isinstance(optimizer, Optimizer) and bool(self._rates.get(optimizer)) and not optimizer.state
 
     def _changed_rates(self) -> Iterator[Difference]:
         """Compare the changes of learning rates that no scheduler explains, as through `group["lr"]`."""
+        if self._optimizer is not None:
+            self._optimizer.check_untouched()
+            return
         explained = [each.optimizer for each in self._compared_schedulers.values() if is_declarable(each)]
         for optimizer in list(_optimizers):
             before = self._rates.get(optimizer)
@@ -250,7 +283,7 @@ class IgnoredCodeCheck:
                 reasons.OPTIMIZER_IGNORED,
                 f"the program's {type(optimizer).__name__}.state_dict() is empty, because the job's "
                 "optimizer applies all updates",
-                f"remove it; the job's checkpoints have the state of spec.training.optimizer. {KEPT}",
+                f"remove it; the job's checkpoints have that state. {kept_by_ddp_mode('optimizer')}",
             )
 
     def _model_parameters_of(self, optimizer: Any) -> list[Tensor]:
@@ -289,6 +322,7 @@ class IgnoredCodeCheck:
         """
         self._refuse(self._changed_rates())
         self._refuse(self._local_norms())
+        self._report_ungrouped()
         self._reached = set()
         if not isinstance(loss, Tensor):
             return loss

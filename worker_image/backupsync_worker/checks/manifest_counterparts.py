@@ -16,11 +16,12 @@ from torch.optim import SGD, Optimizer, lr_scheduler
 from backupsync.optim.arguments import numbers
 from backupsync.optim.optimizer import IMPLEMENTATION, KIND, assign_groups, optimizer_classes
 from backupsync.spec import TrainingSpec
-from backupsync.spec.suggestions import kept_by_ddp_mode
+from backupsync.spec.suggestions import in_program_or_ddp_mode, kept_by_ddp_mode
 from backupsync.spec.training import Scaling
 from backupsync.wire.messages import TensorEntry
 
-KEPT: Final = kept_by_ddp_mode("optimizer, scheduler and clipping")
+KEPT: Final = in_program_or_ddp_mode("optimizer and schedule")
+_KEPT_CLIPPING: Final = kept_by_ddp_mode("clipping")
 _NOT_COMPARED: Final = frozenset({"params", "lr", "capturable", "differentiable", *IMPLEMENTATION})
 _TOLERANCE: Final = 1e-6
 """The relative difference up to which two settings are equal. A rate may be kept in a float32 tensor."""
@@ -67,13 +68,21 @@ class Counterparts:
         self._training = training
 
     @cached_property
-    def _parameters(self) -> dict[int, tuple[str, _Settings]]:
-        """The name of each of the model's parameters and its settings in the manifest, by its `id`."""
-        spec = self._training.optimizer
+    def _names(self) -> dict[int, list[str]]:
+        """The names of each of the model's parameters, by its `id`."""
         names: dict[int, list[str]] = {}
         for name, tensor in self._model.state_dict(keep_vars=True).items():
             if isinstance(tensor, nn.Parameter):
                 names.setdefault(id(tensor), []).append(name)
+        return names
+
+    @cached_property
+    def _parameters(self) -> dict[int, tuple[str, _Settings]]:
+        """The name of each of the model's parameters and its settings in the manifest, by its `id`."""
+        spec = self._training.optimizer
+        if spec is None:
+            return {}
+        names = self._names
         keys = list(names)
         # Only the names decide the group.
         entries = [
@@ -104,6 +113,10 @@ class Counterparts:
             return
         kind = _torch_class(optimizer)
         own = f"the program's {type(optimizer).__name__}"
+        if self._training.optimizer is None:
+            fact = f"{own} has no effect, because the job steps only what optimizer() has returned"
+            yield Difference(fact, "return it there, with other optimizers in a list, or remove it")
+            return
         if kind is None:
             fact = f"{own} is not a class of torch.optim, and the job uses spec.training.optimizer instead"
             yield Difference(fact, f"remove it. {KEPT}")
@@ -192,7 +205,9 @@ class Counterparts:
                 yield from self.of_rates(what, _factors(function))
         elif isinstance(scheduler, lr_scheduler.ReduceLROnPlateau):
             fact = f"{what} has no effect, and spec.training.schedule cannot follow a metric"
-            yield Difference(fact, f"remove it, and set a fixed schedule there. {KEPT}")
+            yield Difference(
+                fact, f"remove it, and set a fixed schedule there. {kept_by_ddp_mode('scheduler')}"
+            )
         elif is_declarable(scheduler) and not _is_constant(scheduler):
             yield from self._of_schedule(what, scheduler, _as_manifest(whole))
             if kind not in _CYCLES:
@@ -227,21 +242,27 @@ class Counterparts:
         fact = f"the program's {function}() with a limit of {limit} has no effect"
         if norm_type is None:
             if not _equal(limit, training.clip_mean_value):
-                yield _other_value(fact, "spec.training.clipMeanValue", training.clip_mean_value, limit)
+                yield _other_value(
+                    fact, "spec.training.clipMeanValue", training.clip_mean_value, limit, _KEPT_CLIPPING
+                )
         elif norm_type != 2:
             fact += f", and spec.training.clipMeanNorm has no norm_type={norm_type}"
-            yield Difference(fact, f"remove the call, and clip by the 2-norm or by value there. {KEPT}")
+            yield Difference(
+                fact, f"remove the call, and clip by the 2-norm or by value there. {_KEPT_CLIPPING}"
+            )
         elif not _equal(limit, training.clip_mean_norm) and not _equal(limit, training.clip_norm):
-            yield _other_value(fact, "spec.training.clipMeanNorm", training.clip_mean_norm, limit)
+            yield _other_value(
+                fact, "spec.training.clipMeanNorm", training.clip_mean_norm, limit, _KEPT_CLIPPING
+            )
 
     def of_partial_clipping(self, function: str, left_out: set[int]) -> Iterator[Difference]:
         """Report that `function` has `left_out` parameters with a gradient, which are given by their ids."""
-        for key, (name, _) in self._parameters.items():
+        for key, (name, *_) in self._names.items():
             if key in left_out:
                 yield Difference(
                     f"the program's {function}() leaves out {name!r}, but spec.training clips all gradients "
                     "together",
-                    f"remove the call to accept that. {KEPT}",
+                    f"remove the call to accept that. {_KEPT_CLIPPING}",
                 )
 
 
@@ -256,11 +277,11 @@ def is_declarable(scheduler: object) -> bool:
     return kind.__module__ == lr_scheduler.__name__ and kind.__name__ not in _NEED_CODE
 
 
-def _other_value(fact: str, field: str, declared: object, wanted: object) -> Difference:
+def _other_value(fact: str, field: str, declared: object, wanted: object, kept: str = KEPT) -> Difference:
     shown = list(wanted) if isinstance(wanted, tuple) else wanted
     return Difference(
         f"{fact}, but the job follows {field}, which is {'not set' if declared is None else declared}",
-        f"set {field} to {shown}, or remove that code. {KEPT}",
+        f"set {field} to {shown}, or remove that code. {kept}",
     )
 
 

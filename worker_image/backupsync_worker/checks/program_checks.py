@@ -11,8 +11,10 @@ from backupsync.spec import JobSpec
 from backupsync_worker.checks.ignored_methods import check_methods
 from backupsync_worker.checks.ignored_training_code import IgnoredCodeCheck, install_torch_hooks
 from backupsync_worker.checks.missing_join import MISSING_JOIN_CHECK
+from backupsync_worker.checks.optimizer_methods import load_optimizer
 from backupsync_worker.checks.program_arguments import STARTUP_OUTPUT, UnreadArgumentsCheck
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
+from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.tensors.model_checks import EvalModeCheck
 from backupsync_worker.tensors.starting_weights import warn_of_compiled_keys
 
@@ -30,6 +32,7 @@ class ProgramChecks:
         self.has_pushed = False
         self._ignored_code: IgnoredCodeCheck | None = None
         self._replaced_optimizers: list[Optimizer] = []
+        self._optimizer: ProgramOptimizer | None = None
 
     def on_attach(self, model: nn.Module) -> None:
         """Begin to check the user's training code for mistakes, once it has passed its model to the session.
@@ -44,11 +47,21 @@ class ProgramChecks:
         self._eval_mode = EvalModeCheck(model, self._notice)
         install_torch_hooks()
         ASSIGNMENTS.report_to(self._notice)
-        self._ignored_code = IgnoredCodeCheck(model, self._spec, self._notice, self._replaced_optimizers)
+        self._ignored_code = IgnoredCodeCheck(
+            model, self._spec, self._notice, self._replaced_optimizers, self._optimizer
+        )
+
+    def load_optimizer(self, program: object, model: nn.Module) -> ProgramOptimizer | None:
+        """Build and check a Program's own optimizer. Returns None if the job has the manifest's."""
+        if self._spec.has_program_optimizer:
+            self._optimizer = load_optimizer(program, model, self._spec.training)
+        return self._optimizer
 
     def check_methods(self, program: object, model: nn.Module, dataset: object) -> None:
         """Raise ProgramError if a Program has code that the job would ignore, such as `collate_fn`."""
-        self._replaced_optimizers = check_methods(program, model, dataset, self._spec.training, self._notice)
+        self._replaced_optimizers = check_methods(
+            program, model, dataset, self._spec.training, self._notice, self._optimizer
+        )
 
     def between_steps(self) -> None:
         """Before a loop over the session and after each step, refuse code that the job has ignored."""

@@ -43,6 +43,7 @@ from backupsync_worker.data.readers import UNREADABLE_INDEX, Reading
 from backupsync_worker.data.short_batch import UNRELATED_TO_SIZE, ShortBatch
 from backupsync_worker.data.stream_progress import StreamMessage
 from backupsync_worker.data.stream_reader import ENDLESS
+from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS
 from backupsync_worker.runtime.program_errors import trim_traceback
@@ -144,6 +145,8 @@ class WorkerLoop:
         self._estimate = FinishEstimate()
         self.lengths_of: LengthsOf | None = None
         """With `groupByLength`, the program's function that returns the lengths of a dataset's examples."""
+        self.optimizer: ProgramOptimizer | None = None
+        """The program's own optimizer; None if the job has the manifest's."""
         self._dataset: Any = None
         self._batches: Batches | None = None
         self._has_switched = False
