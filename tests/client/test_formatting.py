@@ -1,5 +1,7 @@
 """How the lines of a job's status are wrapped."""
 
+import pytest
+
 from backupsync.formatting import format_short_duration
 from backupsync_client.formatting import wrap_lines
 
