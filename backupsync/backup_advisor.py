@@ -61,8 +61,8 @@ class Split(Struct, frozen=True, kw_only=True, rename="camel"):
     machines."""
     speed: float
     """Training speed to a given quality, relative to b = 0."""
-    learning_rate: float
-    """The manifest's learning rate, scaled to this N."""
+    learning_rate: float | None
+    """The manifest's learning rate, scaled to this N; None if the program defines the optimizer."""
 
     @property
     def split(self) -> str:
@@ -168,6 +168,11 @@ def advise(
     def progress(gradients: int) -> float:
         return adascale_gain(gradients, machines, noise_scale) / seconds[gradients - 1]
 
+    def learning_rate(required: int) -> float | None:
+        if optimizer is None:
+            return None
+        return optimizer.lr * rate_factor(required, tuned_for, noise_scale, optimizer.name)
+
     def split(required: int) -> Split:
         taken = max(range(required, machines + 1), key=progress) if stats.adaptive_wait else required
         return Split(
@@ -176,7 +181,7 @@ def advise(
             iteration_seconds=seconds[taken - 1],
             progress=progress(taken),
             speed=adascale_gain(taken, machines, noise_scale) * seconds[-1] / seconds[taken - 1],
-            learning_rate=optimizer.lr * rate_factor(required, tuned_for, noise_scale, optimizer.name),
+            learning_rate=learning_rate(required),
         )
 
     return Advice(

@@ -61,11 +61,10 @@ def advise_job(run: TraceStats, network: Network, noise_scale: float) -> Advice:
     stats = _planned_stats(run, network, sharding)
     advice = advise(stats, machines, noise_scale, spec.training, spec.reference_workers)
     advice = advice.from_(spec.aggregation.below_quorum.minimum)
-    steps = spec.aggregation.steps
-    if steps > 1:  # a local step uses one worker's gradient, so the rate does not depend on N
-        same_rate = (
-            structs.replace(split, learning_rate=spec.training.optimizer.lr) for split in advice.divisions
-        )
+    optimizer = spec.training.optimizer
+    # A local step uses one worker's gradient, so the rate does not depend on N.
+    if spec.aggregation.steps > 1 and optimizer is not None:
+        same_rate = (structs.replace(split, learning_rate=optimizer.lr) for split in advice.divisions)
         advice = structs.replace(advice, divisions=tuple(same_rate))
     if run.balancing is not None:
         min_batch_size = run.balancing.option.limits.minimum * spec.batch_sizes.step

@@ -61,13 +61,14 @@ def _splits(advice: Advice, run: TraceStats) -> Iterator[str]:
     """Yield the table of ways to split the machines into workers and backups, the recommended one first."""
     best = recommended(advice, run)
     current = current_split(advice, run)
-    yield "workers (N)  backups (b)  iteration time  progress/s  speedup  learning rate"
+    rate_heading = "" if best.learning_rate is None else "  learning rate"
+    yield f"workers (N)  backups (b)  iteration time  progress/s  speedup{rate_heading}"
     rows = _rows(advice, run)
     for split in rows:
+        rate = "" if split.learning_rate is None else f"{split.learning_rate:<13.3g}  "
         yield (
             f"{split.workers:>11} {split.backup_workers:>12} {seconds(split.iteration_seconds):>15} "
-            f"{split.progress:>11.3g} {split.speed:>8.2f}  {split.learning_rate:<13.3g}  "
-            f"{_marks(split, best, current)}"
+            f"{split.progress:>11.3g} {split.speed:>8.2f}  {rate}{_marks(split, best, current)}"
         ).rstrip()
     if omitted := len(advice.divisions) - len(rows):
         yield f"    … and {omitted} more splits; use -o json to list them all"

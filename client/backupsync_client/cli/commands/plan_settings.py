@@ -135,8 +135,9 @@ def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
         fields["aggregation.localState"] = None
     if training.scaling is not Scaling.NONE:
         fields["training.scaling"] = "None"
-    if 1 in (steps, current_steps) and training.optimizer.name in ("Adam", "AdamW"):
-        second_beta = training.optimizer.keywords.get("betas", [_ADAM_SECOND_BETA])[-1]
+    optimizer = training.optimizer
+    if 1 in (steps, current_steps) and optimizer is not None and optimizer.name in ("Adam", "AdamW"):
+        second_beta = optimizer.keywords.get("betas", [_ADAM_SECOND_BETA])[-1]
         first_beta = _ADAM_FIRST_BETA if steps == 1 else _LOCAL_STEPS_FIRST_BETA
         fields["training.optimizer.betas"] = f"[{first_beta},{second_beta}]"
         if steps > 1 and training.schedule is not None and "max_lr" in training.schedule.keywords:
@@ -195,6 +196,8 @@ def _needs_adaptive_scaling(training: TrainingSpec) -> bool:
 
 
 def _has_further_rates(training: TrainingSpec) -> bool:
-    """Whether a parameter group or the schedule sets a learning rate that `optimizer.lr` does not change."""
+    """Whether the program, a parameter group or the schedule sets a rate that `optimizer.lr` does not."""
+    if training.optimizer is None:
+        return True
     cycles = training.schedule is not None and "max_lr" in training.schedule.model_dump_json()
     return cycles or any("lr" in group.overrides for group in training.optimizer.groups)

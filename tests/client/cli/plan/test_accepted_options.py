@@ -40,6 +40,7 @@ RESTRICTED_JOBS = {
     "float64": {"aggregation": {"wire": {"dtype": "float64"}}},
     "processes": {"sections": {"worker": {"processes": 2}}, "accumulate": 2},
     "small rate": {"optimizer": {"name": "AdamW", "lr": 1e-7}},
+    "program's optimizer": {"optimizer": None},
 }
 """Jobs with fields that exclude other fields or values."""
 
@@ -68,6 +69,15 @@ def test_a_run_accepts_the_options_of_every_plan(trace, tmp_path, job):
 def test_adaptive_wait_is_recommended_unless_the_job_declines_it(trace, job, value):
     with_a_slow_rank = call("--trace", trace(**job)).stdout
     assert ("--set aggregation.adaptiveWait=true" in with_a_slow_rank) == bool(value)
+
+
+def test_a_programs_rates_follow_the_workers_through_adaptive_scaling(trace, tmp_path):
+    run = trace(exchanges_of(0.001), traffic=traffic_of(100), optimizer=None)
+    result = call("--trace", run, "--link", 0.1, "--machines", 8)
+    spec = pasted(result, tmp_path / "job.yaml").spec
+    assert "learning rate" not in result.stdout
+    assert (spec.training.optimizer, spec.training.scaling, spec.reference_workers) == (None, "Adaptive", 2)
+    assert spec.aggregation.steps == 1
 
 
 def test_local_steps_are_recommended_in_place_of_the_policy_redistribute(trace, tmp_path):
