@@ -227,8 +227,9 @@ SHARD_REPLACED = groups.EVENTS.declare(
 SHARDS_GIVEN_UP = groups.EVENTS.declare(
     "ShardsGivenUp",
     "The job has [shards only by default](../advanced/shards.md#default-shards), and they could not start, "
-    "failed, or held quota or room that a worker needs. All pods restart without shards, and no failure is "
-    "counted. The job tries the shards again when it resumes.",
+    "failed, or held quota or room that a worker needs, or the optimizer needs a single process. All pods "
+    "restart without shards, and no failure is counted. The job "
+    "tries the shards again when it resumes.",
     remedy="None is needed. For faster exchanges, remove the cause, and suspend and resume the job.",
 )
 SHARDS_RESIZED = groups.EVENTS.declare(

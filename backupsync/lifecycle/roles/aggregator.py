@@ -17,7 +17,7 @@ from backupsync.lifecycle.state.descriptions import name_of, on_node
 from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import NODE_RESTARTED, Replica, Start
 from backupsync.lifecycle.types.replica_messages import Fact
-from backupsync.runtime.exit_codes import Exit, ExitKind
+from backupsync.runtime.exit_codes import COUPLES_TENSORS, Exit, ExitKind
 from backupsync.spec import WireSpec
 
 SILENCE_SECONDS = 30.0
@@ -253,7 +253,9 @@ def _complete_move(draft: PlanBuilder, cause: str) -> None:
 def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
     detail = describe_server_exit(draft, replica)
     can_fail_job = draft.kind.needs_aggregator or Fact.OTHER_VERSION in replica.facts
-    if replica.exit is ExitKind.PERMANENT and can_fail_job:
+    if Fact.COUPLES_TENSORS in replica.facts and has_default_shards(draft.job) and can_restart(draft):
+        give_up_shards(draft, f"{COUPLES_TENSORS}, and so needs a single process")
+    elif replica.exit is ExitKind.PERMANENT and can_fail_job:
         reason = reasons.NO_CHECKPOINT if Fact.NO_CHECKPOINT in replica.facts else None
         failures.fail_permanently(draft, replica, reason)
     elif replica.disruption == NODE_RESTARTED:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from backupsync.errors import SAME_VERSION
 from backupsync.runtime.exit_codes import (
+    COUPLES_TENSORS,
     GPU_ACCESS_DENIED,
     NO_CHECKPOINT,
     NO_DEBUGGER,
@@ -62,6 +63,8 @@ class Fact(Enum):
     """The error points to an outage of a file system or a server, rather than to an edit of the program."""
     NO_CHECKPOINT = auto()
     """A restarted aggregator has found no checkpoint to resume from."""
+    COUPLES_TENSORS = auto()
+    """The aggregator has refused the job's shards, because the optimizer needs a single process."""
     STOPPED_WITH_OTHERS = auto()
     """A DDP worker has exited only because another worker was told to stop."""
 
@@ -85,6 +88,7 @@ _PATTERNS: Final = {
     Fact.OTHER_MODEL: re.escape(OTHER_MODEL),
     Fact.RESOURCE_UNAVAILABLE: r"\b(OS|IO|URL|\w*(Connection|HTTP|Timeout)\w*)Error\b",
     Fact.NO_CHECKPOINT: re.escape(NO_CHECKPOINT),
+    Fact.COUPLES_TENSORS: re.escape(COUPLES_TENSORS),
     Fact.STOPPED_WITH_OTHERS: re.escape(STOPPED_WITH_OTHERS),
 }
 _CONTAINER_OVER_REQUEST: Final = re.compile(r"Container (\S+) was using")

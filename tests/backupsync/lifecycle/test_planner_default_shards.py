@@ -11,6 +11,7 @@ from simulations.simulated_node_pool import NO_ROOM, WithNodes
 from backupsync import reasons
 from backupsync.lifecycle.types import EmitEvent, Rejection, Start
 from backupsync.memory_needs import ContainerMemory, MemoryNeeds
+from backupsync.runtime.exit_codes import COUPLES_TENSORS, Exit
 from backupsync.spec.defaults import with_defaults
 from backupsync.spec.short_forms import with_shards
 
@@ -255,3 +256,35 @@ def test_shards_are_given_up_if_losing_them_keeps_the_job_from_getting_further()
     assert len(run(world, 30).running("shard")) == 3
     lose_all_shards(world)
     assert_trains_without_shards(run(world, 60), "lost again")
+
+
+def refuse_shards(world):
+    """Let the aggregator exit as it does once the first worker has described such an optimizer."""
+    for _ in range(10):
+        world.now += 2
+        world.reconcile()
+        world.obey()
+        world.boot()
+    assert len(world.running("shard")) == 3
+    assert not world.status.begun
+    world.exit(world.epoch, Exit.BAD_INPUT, f"Lamb cannot be divided, because {COUPLES_TENSORS}")
+
+
+def test_an_optimizer_that_couples_its_tensors_gets_a_single_process():
+    world = WithDefaultShards(backoffLimit=0)
+    refuse_shards(world)
+    assert_trains_without_shards(run(world, 30), COUPLES_TENSORS)
+    assert warnings(world) == []
+
+
+def test_shards_that_the_manifest_asks_for_fail_a_job_with_such_an_optimizer():
+    class WithExplicitShards(WithDefaultShards):
+        @property
+        def job(self):
+            return with_shards(super(WithDefaultShards, self).job, 3)
+
+    world = WithExplicitShards()
+    refuse_shards(world)
+    world.reconcile()
+    assert world.status.phase == "Failed"
+    assert not world.events("ShardsGivenUp")
