@@ -31,6 +31,7 @@ FROM dependencies AS installer
 COPY LICENSE README.md ./
 COPY backupsync backupsync
 COPY worker_image worker_image
+COPY aggregator_image aggregator_image
 RUN PYTHONPATH=/opt/backend python3 -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /installer . \
  && cp worker_image/backupsync_worker/bootstrap.py /installer
 

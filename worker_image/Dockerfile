@@ -1,5 +1,6 @@
 # The worker: Python, torch, the worker itself, and what the examples need. Build it from the repository's root:
 #   docker build -f worker_image/Dockerfile -t backupsync-worker .
+# It also has the aggregator, which runs in this image if the program defines the optimizer.
 # PYTHON_IMAGE may be any image with Python 3.11 or newer and pip. If it contains torch (for CUDA, say), that
 # is used. Otherwise torch comes from the package index, by default with CUDA. TORCH_BACKEND selects another of
 # PyTorch's builds, such as cpu for a smaller image or cu126 for an older driver.
@@ -49,7 +50,7 @@ RUN [ -z "${TORCH_BACKEND}" ] || python3 -m pip show --quiet torch 2>/dev/null \
          --python /opt/backupsync/venv/bin/python --constraints constraints.txt 'torch>=2.6' \
       && /opt/uv/bin/uv pip freeze --no-cache --python /opt/backupsync/venv/bin/python \
          | grep '^torch==' >> constraints.txt; }
-ARG EXTRAS=worker,examples
+ARG EXTRAS=worker,aggregator,s3,examples
 COPY pyproject.toml image_scripts/dependencies.py ./
 # --no-warn-conflicts: conflicts among the base image's packages are not ours to report.
 RUN mkdir wanted && python3 dependencies.py "${EXTRAS}" wanted \
@@ -66,6 +67,7 @@ FROM dependencies AS code
 COPY LICENSE README.md ./
 COPY backupsync backupsync
 COPY worker_image worker_image
+COPY aggregator_image aggregator_image
 RUN PYTHONPATH=/opt/backend python3 -m pip --python /opt/backupsync/venv/bin/python install --quiet \
     --no-deps --no-build-isolation --target /opt/backupsync/code .
 

@@ -197,7 +197,7 @@ class ObjectStore:
                 ) from error
             raise StoreError(
                 f"{self.label}: {error}; install the package s3fs for s3://, gcsfs for gs://, or adlfs for "
-                "az://"
+                "az://; a job without spec.training.optimizer can list it in spec.program.requirements"
             ) from error
         except Exception as error:
             raise StoreError(f"{self.label}: cannot be reached: {error}; {_REMEDY}") from error

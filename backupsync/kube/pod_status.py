@@ -32,6 +32,7 @@ _NO_WORKER: Final = {
 }
 """The errors that Python and the container runtimes print when an image cannot run a worker at all. Each
 regular expression maps to a text with the cause and the remedy."""
+_NO_AGGREGATOR: Final = re.compile(r"\A\S*python[\d.]*: .*No module named '?backupsync_aggregator('\))?\Z")
 
 
 class WaitingReason(NamedTuple):
@@ -107,6 +108,11 @@ def unsuitable_image(role: Role, container: Status) -> str:
         for pattern, cause in _NO_WORKER.items():
             if re.search(pattern, text):
                 return f"the image {image} {cause}"
+    elif _NO_AGGREGATOR.search(text):
+        return (
+            f"the image {image} does not contain BackupSync's aggregator; if it is the workers' image, set "
+            "spec.worker.installBackupSync to true"
+        )
     # The process has exited before it could compare protocol versions with its aggregator.
     if _INVALID_MANIFEST.search(text) and (fields := _UNKNOWN_FIELD.findall(text)):
         return f"the BackupSync in the image {image} does not know {' and '.join(fields)}; {VERSION_REMEDY}"

@@ -87,6 +87,18 @@ def test_only_missing_and_outdated_packages_are_added_and_the_image_is_unchanged
 
 
 @pytest.mark.integration
+def test_the_pod_of_a_shard_starts_a_shard(installer, tmp_path):
+    image = Image(tmp_path, installer)
+    image.add_placeholder("torch", "2.7.1")
+    image.add_placeholder("numpy", "2.2.0")
+
+    done = image.start(BACKUPSYNC_SHARD="{}")
+
+    assert "BACKUPSYNC_SHARD: Object missing required field" in done.stderr
+    assert image.file_of("fsspec").is_relative_to(image.installer)
+
+
+@pytest.mark.integration
 def test_the_images_torch_satisfies_a_requirement_whatever_it_requires_itself(installer, tmp_path):
     image = Image(tmp_path, installer)
     image.add_placeholder("torch", "2.7.1+local", requires=["nvidia-cudnn-cu12==9.5.1.17"])

@@ -1,8 +1,9 @@
-"""Starts a worker in an image that does not contain BackupSync, or that lacks `spec.program.requirements`.
+"""Starts a pod in an image that does not contain BackupSync, or that lacks `spec.program.requirements`.
 
 An init container copies this file into the pod, with the wheels of BackupSync, its dependencies and pip. The
 file runs as a script in the user's image. It creates a virtual environment that also sees the image's own
-packages, lets pip add what is missing, and replaces itself with the worker. The image is never modified.
+packages, lets pip add what is missing, and replaces itself with the worker, aggregator or shard. The image
+is never modified.
 
 It imports only the standard library and runs on Python 3.7, so that it can report an unsupported version.
 """
@@ -35,6 +36,11 @@ UNSUITABLE_IMAGE = 78
 INSTALLATION_FAILED = 70
 """The exit code for a failed `pip install`. It equals `Exit.BROKEN`, after which the worker is retried, since
 the package index may only be down for a while."""
+SERVER_MODULES = {
+    "BACKUPSYNC_AGGREGATOR": "backupsync_aggregator",
+    "BACKUPSYNC_SHARD": "backupsync_aggregator.shard",
+}
+"""The module to run instead of the worker, by the variable that holds its launch configuration."""
 _GKE_DRIVER = Path("/usr/local/nvidia/lib64")
 _PIP = ("install", "--quiet", "--no-input", "--no-compile", "--no-cache-dir", "--disable-pip-version-check")
 _PIP_DESTINATIONS = ("PIP_PREFIX", "PIP_ROOT", "PIP_TARGET", "PIP_USER")
@@ -49,7 +55,7 @@ have room for BackupSync's own text."""
 
 
 def main() -> NoReturn:
-    """Install what the image lacks, and start the worker."""
+    """Install what the image lacks, and start the pod's process."""
     signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))  # PID 1 would ignore it
     python = python_version()
     torch = installed_version("torch")
@@ -60,13 +66,14 @@ def main() -> NoReturn:
     packages = _create_virtual_environment(here / "venv")
     _complete_environment(here / "venv" / "bin", packages)
     requirements = json.loads(os.environ.get(REQUIREMENTS_VARIABLE) or "[]")
+    server = next((module for name, module in SERVER_MODULES.items() if name in os.environ), None)
     with _torch_without_dependencies(packages, torch):
-        _install_backupsync(here, packages)
+        _install_backupsync(here, packages, "aggregator.txt" if server else "requirements.txt")
         if requirements:
             _install_requirements(here, packages, requirements, torch)
     _say(f"using Python {python} and torch {torch} of the image; added {_describe_additions(packages)}")
     executable = str(here / "venv" / "bin" / "python3")
-    os.execv(executable, [executable, "-P", "-m", "backupsync_worker"])  # noqa: S606
+    os.execv(executable, [executable, "-P", "-m", server or "backupsync_worker"])  # noqa: S606
 
 
 def python_version() -> str:
@@ -150,18 +157,18 @@ def _create_virtual_environment(directory: Path) -> Path:
     return packages
 
 
-def _install_backupsync(here: Path, packages: Path) -> None:
+def _install_backupsync(here: Path, packages: Path, dependencies: str) -> None:
     """Install BackupSync, and each dependency that the image lacks or has in a version that is too old.
 
-    `here` is this script's directory, which has the wheels, and `packages` the new virtual environment's
-    `site-packages`. The process exits if pip fails.
+    `here` is this script's directory, which has the wheels and the file `dependencies`. `packages` is the new
+    virtual environment's `site-packages`. The process exits if pip fails.
     """
     import zipfile  # noqa: PLC0415
 
     # Unpacked, because pip would keep another build of the same version that the image may contain.
     with zipfile.ZipFile(next(here.glob("backupsync-*.whl"))) as wheel:
         wheel.extractall(packages)
-    offline = ["--no-index", "--find-links", str(here / "wheels"), "-r", str(here / "requirements.txt")]
+    offline = ["--no-index", "--find-links", str(here / "wheels"), "-r", str(here / dependencies)]
     # The image's pip settings, such as constraints, are meant for its own packages.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PIP_")}
     error = _pip(here, offline, {**environment, "PIP_CONFIG_FILE": os.devnull})

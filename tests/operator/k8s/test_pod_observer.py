@@ -2,12 +2,15 @@
 
 import logging
 import re
+import subprocess
+import sys
 from typing import Any
 
 import pytest
 
 from backupsync.control_api import AggregatorStatus, MemberStatus
 from backupsync.kube.names import pod_name, replica_labels
+from backupsync.kube.pod_status import unsuitable_image
 from backupsync.lifecycle.state.descriptions import describe_exit
 from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.runtime.exit_codes import ExitKind
@@ -250,6 +253,16 @@ def test_an_image_that_cannot_run_the_worker_is_not_retried(printed, remedy):
     replica = replica_of(pod(terminated(1, reason="Error", message=printed), phase="Failed"))
     assert replica.exit is ExitKind.PERMANENT
     assert remedy in replica.message
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("module", ["backupsync_aggregator", "backupsync_aggregator.shard"])
+def test_the_workers_image_without_backupsync_cannot_run_a_server_either(module):
+    printed = subprocess.run(
+        [sys.executable, "-I", "-S", "-m", module], capture_output=True, text=True
+    ).stderr
+    ended = {"state": {"terminated": {"message": printed}}}
+    assert "spec.worker.installBackupSync" in unsuitable_image("shard", ended)
 
 
 def scheduled(reason: str, message: str) -> dict[str, Any]:
