@@ -169,7 +169,16 @@ class PodGracePeriods(Struct, frozen=True, kw_only=True):
     `runPolicy.suspendGraceSeconds`."""
 
 
-class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
+class ServerLaunch(_Launch, frozen=True, kw_only=True):
+    """The start-up settings that the aggregator and the shards share."""
+
+    program_directory: str | UnsetType = UNSET
+    """The directory of the workers' code. It is set only if the program defines the optimizer."""
+    working_directory: str | UnsetType = UNSET
+    """The directory to which that code is first copied, as in a worker, if it was uploaded."""
+
+
+class AggregatorLaunch(ServerLaunch, frozen=True, kw_only=True):
     """The launch configuration of an aggregator."""
 
     epoch: int
@@ -225,7 +234,7 @@ class AggregatorLaunch(_Launch, frozen=True, kw_only=True):
     times out a worker that sends nothing."""
 
 
-class ShardLaunch(_Launch, frozen=True, kw_only=True):
+class ShardLaunch(ServerLaunch, frozen=True, kw_only=True):
     """The launch configuration of a shard, a process that holds part of the parameters and optimizer state.
 
     Its `endpoint` is the aggregator's `shard_endpoint`.

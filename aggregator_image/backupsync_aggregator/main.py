@@ -27,6 +27,7 @@ from backupsync_aggregator.checkpoints.ownership import epoch_to_claim, nothing_
 from backupsync_aggregator.ddp.service import serve_ddp_job
 from backupsync_aggregator.memory_reporter import MemoryReporter
 from backupsync_aggregator.network.transport import CannotBind
+from backupsync_aggregator.program_code import EditedProgram, prepare_imports
 from backupsync_aggregator.service.saved_state import Claim
 from backupsync_aggregator.service.service import CannotWrite, Service
 
@@ -59,6 +60,8 @@ def run_with_exit_code(role: str, serve: Callable[[], int], *, begun: bool = Fal
         return exit_with(Exit.CRASHED if begun else Exit.CANNOT_WRITE, error)
     except BackupSyncError as error:
         return exit_with(Exit.BAD_INPUT, error)
+    except EditedProgram as error:  # retried, so that undoing the edit is enough
+        return exit_with(Exit.CRASHED, error)
     except MemoryError as error:
         return exit_with(Exit.OUT_OF_MEMORY, error)
     except Exception:
@@ -75,6 +78,7 @@ def _serve(launch: AggregatorLaunch) -> int:
         require_open_files(job.spec.aggregation.total, per_worker=1)
     torch.set_num_threads(1)  # an update uses launch.threads threads of its own
     claim = _claim(launch, job.spec)
+    prepare_imports(launch)
     memory = MemoryReporter(job, shards_on_cluster=bool(launch.shards_on_cluster))
     service = Service(_with_trace_of(launch, claim), job.spec, claim, memory)
     try:

@@ -72,7 +72,7 @@ class ProgramSpec(SpecModel):
     variable of the worker, such as a password from a Secret. A local run installs nothing."""
     archive: ArchiveSpec | None = None
     """Set by `backupsync submit` for a project that does not fit into a ConfigMap as separate files. It is
-    unpacked at /program in the workers' pods. A local run ignores it."""
+    unpacked at /program in the pods that run the code. A local run ignores it."""
 
     @property
     def target(self) -> str | None:

@@ -30,6 +30,7 @@ from backupsync.zmq_client import Link as ClientLink
 from backupsync_aggregator.main import exit_with, run_with_exit_code
 from backupsync_aggregator.network.shard_links import last_copy_seconds
 from backupsync_aggregator.network.transport import Link
+from backupsync_aggregator.program_code import prepare_imports
 from backupsync_aggregator.shard.part import ShardContext
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_aggregator.shard.state import CheckpointWriter, ShardState
@@ -89,6 +90,7 @@ class Shard:
 
         Returns the process's exit code. Raises CannotBind.
         """
+        prepare_imports(self._launch)
         while not self._stop.count:
             try:
                 return self._serve_next_aggregator()

@@ -239,6 +239,7 @@ class LaunchBuilder:
         http_file.unlink(missing_ok=True)
         launch = AggregatorLaunch(
             **self._common(job),
+            program_directory=self._optimizer_directory(job),
             epoch=epoch,
             desired=msgspec.to_builtins(desired),
             begun=begun,
@@ -280,6 +281,7 @@ class LaunchBuilder:
         common["endpoint"] = self._shard_endpoint
         launch = ShardLaunch(
             **common,
+            program_directory=self._optimizer_directory(job),
             index=index,
             attempt=attempt,
             listen="tcp://127.0.0.1:0" if tcp else f"ipc://{self._runtime}/s{index}-{attempt}",
@@ -287,6 +289,9 @@ class LaunchBuilder:
             checkpoint_directory=self._settings.checkpoint_directory,
         )
         return ProcessConfig(launch, self._directory.shard_log(index, attempt), {NODE_VARIABLE: "local"})
+
+    def _optimizer_directory(self, job: BackupSyncJob) -> str | msgspec.UnsetType:
+        return self._settings.program_directory if job.spec.has_program_optimizer else msgspec.UNSET
 
     def _trace_limit(self, spec: JobSpec) -> int:
         """Return the size limit of the job's trace, in bytes.

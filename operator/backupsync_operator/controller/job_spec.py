@@ -127,12 +127,18 @@ def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memor
 
 
 def pinned_images(job: BackupSyncJob, recorded: Images, settings: Settings) -> Images:
-    """Return a job's images: from its templates, else those `recorded`, else the operator's."""
-    aggregator = container_of(job, "aggregator").get("image") or recorded.aggregator
+    """Return a job's images: from its templates, else those `recorded`, else the operator's.
+
+    An aggregator that imports a program's optimizer gets the workers' image.
+    """
+    worker = container_of(job, "worker").get("image") or recorded.worker or settings.worker_image
+    aggregator = recorded.aggregator or settings.aggregator_image
+    if job.spec.has_program_optimizer:
+        aggregator = worker
     installer = recorded.installer or settings.installer_image
     return Images(
-        worker=container_of(job, "worker").get("image") or recorded.worker or settings.worker_image,
-        aggregator=aggregator or settings.aggregator_image,
+        worker=worker,
+        aggregator=container_of(job, "aggregator").get("image") or aggregator,
         shard=container_of(job, "shard").get("image") or "",
         installer=installer if job.spec.needs_init_container else "",
     )

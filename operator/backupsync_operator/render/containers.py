@@ -56,6 +56,9 @@ _SCRATCH = "backupsync-scratch"
 _TMP = "backupsync-tmp"
 _WARM_START = "backupsync-earlier"
 _SHM = "backupsync-shm"
+_STARTUP_SECONDS: Final = 600
+_INSTALLING_STARTUP_SECONDS: Final = 3600
+"""How long an aggregator may take to start if it first installs requirements, which pip may have to build."""
 _UNLIMITED_SHARD_THREADS = 4
 """The least number of threads for a parameter server shard that has no CPU limit. The worker on the same node
 is idle during an update, and the clouds' smallest GPU nodes have four CPUs."""
@@ -71,11 +74,12 @@ def environment(
     if replica.role == "worker":
         launch = _worker(context, replica, threads["worker"])
         launched = to_environment(structs.replace(launch, gpus=gpus or UNSET))
-        launched |= {HASH_SEED_VARIABLE: HASH_SEED} | installer.variables(context)
     elif replica.role == "shard":
         launched = to_environment(_shard(context, replica, threads["shard"]))
     else:
         launched = to_environment(_aggregator(context, replica, threads))
+    if context.runs_program(replica.role):
+        launched |= {HASH_SEED_VARIABLE: HASH_SEED} | installer.variables(context)
     variables: list[dict[str, Any]] = [
         {"name": NODE_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
     ]
@@ -106,7 +110,7 @@ def threads_of(container: Mapping[str, Any]) -> int:
     return 1
 
 
-def shard_threads(optimizer: OptimizerSpec, resources: Mapping[str, Any]) -> int:
+def shard_threads(optimizer: OptimizerSpec | None, resources: Mapping[str, Any]) -> int:
     """Return the number of optimizer threads for a parameter server shard with these container resources.
 
     Without a CPU limit, it may get more threads than it requests CPUs. That applies only to an elementwise
@@ -114,7 +118,7 @@ def shard_threads(optimizer: OptimizerSpec, resources: Mapping[str, Any]) -> int
     """
     threads = threads_of({"resources": resources})
     has_limit = "cpu" in (resources.get("limits") or {})
-    if has_limit or not steps_elementwise(optimizer):
+    if has_limit or optimizer is None or not steps_elementwise(optimizer):
         return threads
     return max(threads, _UNLIMITED_SHARD_THREADS)
 
@@ -136,6 +140,7 @@ def _aggregator_endpoint(context: JobContext, port: int) -> str:
 def _shard(context: JobContext, replica: ReplicaId, threads: int) -> ShardLaunch:
     return ShardLaunch(
         **_common(context),
+        **_optimizer_directories(context),
         endpoint=_aggregator_endpoint(context, names.SHARD_CONTROL_PORT),
         index=replica.rank,
         attempt=replica.attempt,
@@ -170,6 +175,7 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
     takes_over = context.job.spec.checkpoint.resume_from == context.run_uid
     return AggregatorLaunch(
         **_common(context),
+        **_optimizer_directories(context),
         endpoint=f"tcp://*:{wire_port(context)}",
         epoch=replica.attempt,
         desired=msgspec.to_builtins(context.status.desired or _first_desired(context)),
@@ -189,6 +195,14 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
         resumed_by=context.uid if takes_over else UNSET,
         checkpoint_from=describe_source(context.job.spec) or UNSET,
     )
+
+
+def _optimizer_directories(context: JobContext) -> dict[str, Any]:
+    """Return the launch settings by which the aggregator or a shard finds a program's optimizer."""
+    if not context.job.spec.has_program_optimizer:
+        return {}
+    copy = names.WORKING_DIRECTORY if project.runs_upload(context) else UNSET
+    return {"program_directory": ".", "working_directory": copy}
 
 
 def _storage_field(context: JobContext) -> str | UnsetType:
@@ -272,8 +286,9 @@ def complete_container(
         "terminationMessagePolicy": "FallbackToLogsOnError",
         **container,
     }
-    if "args" in container and "command" not in container and role != "shard":
-        del result["command"]  # the arguments are for the image's own entry point, which starts no shard
+    is_entry_point = role == "worker" or (role == "aggregator" and not context.runs_program(role))
+    if "args" in container and "command" not in container and is_entry_point:
+        del result["command"]  # the arguments are for the image's own entry point
     if not container.get("image"):
         result["image"] = image
         result.setdefault("imagePullPolicy", context.pull_policy)
@@ -289,16 +304,16 @@ def complete_container(
     if role == "worker" and not _has_shared_memory(result["volumeMounts"], pod_spec):
         result["volumeMounts"].append({"name": _SHM, "mountPath": _SHM_PATH})
     result["securityContext"] = _security(context, container.get("securityContext") or {}, pod_spec)
-    if role == "worker" and any(_holds_program(m) for m in container.get("volumeMounts") or ()):
+    if context.runs_program(role) and any(_holds_program(m) for m in container.get("volumeMounts") or ()):
         result.setdefault("workingDir", names.PROGRAM_DIRECTORY)
     if role == "aggregator":  # it detects a frozen worker or shard by their heartbeats
-        for name, probe in _probes().items():
+        for name, probe in _probes(context).items():
             result.setdefault(name, probe)
     return result
 
 
 def _command(context: JobContext, role: Role) -> list[str]:
-    if role == "worker" and context.job.spec.installs_packages:
+    if context.runs_program(role) and context.job.spec.installs_packages:
         return [*installer.COMMAND]
     # -P keeps a user's file such as `statistics.py` from shadowing a standard module.
     return ["python3", "-P", "-m", _MODULES[role]]
@@ -331,12 +346,12 @@ def init_containers(context: JobContext, role: Role, pod_spec: dict[str, Any]) -
 
     The main container in `pod_spec` must already be complete.
     """
-    if role != "worker" or not context.job.spec.needs_init_container:
+    if not context.runs_program(role) or not context.job.spec.needs_init_container:
         return []
     main = next(c for c in pod_spec["containers"] if c.get("name") == role)
     user = {key: value for key, value in main["securityContext"].items() if key.startswith("runAs")}
     installing = installer.init_container(context, main, _security(context, user, pod_spec))
-    unpacking = project.init_containers(context, main, installing)
+    unpacking = project.init_containers(context, role, main, installing)
     return [installing, *unpacking] if context.job.spec.installs_packages else unpacking
 
 
@@ -438,10 +453,12 @@ def _security(context: JobContext, given: dict[str, Any], pod_spec: dict[str, An
     return container_security(given, pod_spec.get("securityContext") or {}, openshift=context.openshift)
 
 
-def _probes() -> dict[str, dict[str, Any]]:
+def _probes(context: JobContext) -> dict[str, dict[str, Any]]:
+    installs = context.runs_program("aggregator") and context.job.spec.program.requirements
+    startup_seconds = _INSTALLING_STARTUP_SECONDS if installs else _STARTUP_SECONDS
     request: dict[str, Any] = {"httpGet": {"path": "/healthz", "port": "http"}, "timeoutSeconds": 5}
     return {
-        "startupProbe": {**request, "periodSeconds": 2, "failureThreshold": 300},
+        "startupProbe": {**request, "periodSeconds": 2, "failureThreshold": startup_seconds // 2},
         "readinessProbe": {**request, "periodSeconds": 5, "failureThreshold": 2},
         "livenessProbe": {**request, "periodSeconds": 10, "failureThreshold": 6},
     }

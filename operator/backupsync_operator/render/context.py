@@ -142,6 +142,10 @@ class JobContext:
         """
         return None if self.status.begun else warm_start_of(self.job)
 
+    def runs_program(self, role: Role) -> bool:
+        """Whether a role's pods need the user's code: workers always, the others for its optimizer."""
+        return role == "worker" or self.job.spec.has_program_optimizer
+
     def writes_checkpoints(self, role: Role) -> bool:
         """Whether the pods of a role get access to the job's checkpoints."""
         return writes_checkpoints(self.job, role)

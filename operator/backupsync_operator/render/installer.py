@@ -20,6 +20,16 @@ def variables(context: JobContext) -> dict[str, str]:
     return {"BACKUPSYNC_REQUIREMENTS": json.dumps(requirements)} if requirements else {}
 
 
+def resources_without_devices(container: dict[str, Any]) -> dict[str, Any]:
+    """Return a container's requests and limits of CPU, memory and ephemeral storage."""
+    given = container.get("resources") or {}
+    return {
+        kind: {name: amount for name, amount in given[kind].items() if name in _RESOURCES}
+        for kind in ("requests", "limits")
+        if given.get(kind)
+    }
+
+
 def init_container(context: JobContext, main: dict[str, Any], security: dict[str, Any]) -> dict[str, Any]:
     """Return the init container that copies BackupSync's wheels and installer script into a pod.
 
@@ -27,18 +37,12 @@ def init_container(context: JobContext, main: dict[str, Any], security: dict[str
     container, but no GPUs. A ResourceQuota then accepts it, and neither the pod's requests nor its QoS class
     change.
     """
-    given = main.get("resources") or {}
-    resources = {
-        kind: {name: amount for name, amount in given[kind].items() if name in _RESOURCES}
-        for kind in ("requests", "limits")
-        if given.get(kind)
-    }
     return {
         "name": CONTAINER,
         "image": context.images.installer,
         "imagePullPolicy": context.pull_policy,
         "command": ["python3", "-c", _COPY, _SOURCE, names.INSTALLER_DIRECTORY],
-        "resources": resources,
+        "resources": resources_without_devices(main),
         "securityContext": security,
         "volumeMounts": [m for m in main["volumeMounts"] if m["mountPath"] == names.SCRATCH_DIRECTORY],
     }

@@ -18,7 +18,7 @@ from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync.memory_needs import MEBIBYTE
 from backupsync.spec.quantities import parse_quantity
 from backupsync_operator.k8s.nodes import tolerated_nodes
-from backupsync_operator.render import project, shard_placement, shards
+from backupsync_operator.render import project, shard_placement, shards, worker_code
 from backupsync_operator.render.containers import (
     complete_container,
     environment,
@@ -66,6 +66,8 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     container = _main_container(spec, replica.role)
     if replica.role == "shard":
         shards.inherit(context, spec, container)
+    if replica.role != "worker" and context.job.spec.has_program_optimizer:
+        worker_code.inherit(context, replica.role, spec, container)
     project.add_volumes(context, replica.role, spec, container)
     spec["restartPolicy"] = "Never"
     spec.setdefault("enableServiceLinks", False)

@@ -67,34 +67,40 @@ def archive_claim(context: JobContext) -> Object | None:
 def add_volumes(context: JobContext, role: Role, spec: Object, main: Object) -> None:
     """Add the volumes for the program's files to a pod's `spec`, and mount them in its `main` container.
 
-    The files come from an uploaded project archive or from `program.configMap`. An aggregator gets only the
-    archive's own PVC, if there is one, and a shard gets nothing.
+    The files come from an uploaded project archive or from `program.configMap`. The aggregator also gets
+    the archive's own PVC, if there is one.
     """
     archive = context.job.spec.program.archive
     config_map = context.job.spec.program.config_map
     volumes: list[Object]
     if role == "aggregator" and (claim := archive_claim(context)):
         volumes = [{"name": _ARCHIVE, "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}}]
-        mount: Object = dict(_ARCHIVE_MOUNT)
-    elif role == "worker" and archive is not None:
+        _add(spec, main, volumes, dict(_ARCHIVE_MOUNT))
+    if not context.runs_program(role):
+        return
+    if archive is not None:
         volumes = [{"name": _FILES, "emptyDir": {}}]
         if archive.config_map:
             volumes.append({"name": _ARCHIVE, "configMap": {"name": archive.config_map}})
         # pip builds a local package in its own directory.
         read_only = not context.job.spec.program.requirements
         mount = {"name": _FILES, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": read_only}
-    elif role == "worker" and config_map is not None:
+    elif config_map is not None:
         volumes = [{"name": _FILES, "configMap": {"name": config_map}}]
         mount = {"name": _FILES, "mountPath": names.PROGRAM_DIRECTORY, "readOnly": True}
     else:
         return
+    _add(spec, main, volumes, mount)
+
+
+def _add(spec: Object, main: Object, volumes: list[Object], mount: Object) -> None:
     spec["volumes"] = [*(spec.get("volumes") or ()), *volumes]
     mounts = main.get("volumeMounts") or ()
     if all(existing.get("mountPath") != mount["mountPath"] for existing in mounts):
         main["volumeMounts"] = [*mounts, mount]
 
 
-def init_containers(context: JobContext, main: Object, installer: Object) -> list[Object]:
+def init_containers(context: JobContext, role: Role, main: Object, installer: Object) -> list[Object]:
     """Return the init container that unpacks the uploaded project, as a list; empty without an archive.
 
     It takes its image, resources and security context from the init container `installer`. If it must fetch
@@ -106,6 +112,9 @@ def init_containers(context: JobContext, main: Object, installer: Object) -> lis
     if archive.config_map:
         source = ["unpack", f"{names.ARCHIVE_DIRECTORY}/{names.ARCHIVE_KEY}"]
         mount = dict(_ARCHIVE_MOUNT)
+    elif role == "aggregator":
+        source = ["unpack", str(archive_file(context))]
+        mount = _mount(main, _archive_volume(context))
     else:
         address = f"{names.service_name(context.name)}.{context.namespace}.svc:{names.HTTP_PORT}"
         source = ["fetch", address, f"{names.KEY_DIRECTORY}/key"]
