@@ -2,6 +2,7 @@
 
 import base64
 import json
+import random
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,8 +14,9 @@ from cluster import Cluster
 from support.api import name_of
 from support.cli import Cli
 from support.ddp import EXAMPLE
-from support.manifest import PROGRAMS, endless, worker_template
+from support.manifest import PROGRAMS, endless, pod_template, worker_template
 from support.namespace import Namespace
+from support.own_optimizer import train_with_own_optimizer
 from support.warning_events import CRASHED_WORKER
 from support.wheels import wheel_of
 
@@ -71,6 +73,20 @@ def test_a_script_trains_in_an_image_without_backupsync(ns: Namespace, cli: Cli)
     report = next(line for line in log.splitlines() if "; added " in line)
     assert "pyzmq" in report
     assert "numpy" not in report, "the image's own NumPy is recent enough"
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("_base_images")
+def test_the_optimizer_of_a_large_project_runs_in_an_image_without_backupsync(cli: Cli) -> None:
+    (cli.folder / "data.bin").write_bytes(random.Random(0).randbytes(3_000_000))
+    template = pod_template("worker", container={"image": bases.TORCH})
+
+    job = train_with_own_optimizer(
+        cli, "--program", ".", worker={"installBackupSync": True, "template": template}
+    )
+
+    assert job.status["images"]["aggregator"] == bases.TORCH
+    assert "configMap" not in job.get()["spec"]["program"]["archive"]
 
 
 @pytest.mark.full

@@ -72,7 +72,8 @@ TESTS_BY_PATH: Final = {
     f"{_OPERATOR}/prometheus/": "tests/operator/prometheus/ e2e/test_prometheus.py e2e/test_straggler*",
     f"{_OPERATOR}/render/": (
         "tests/operator/render/ e2e/test_pod_templates.py e2e/test_containers.py e2e/test_own_image.py "
-        "e2e/test_shared_data.py e2e/test_short_forms.py e2e/test_project.py e2e/test_shard*"
+        "e2e/test_shared_data.py e2e/test_short_forms.py e2e/test_project.py e2e/test_shard* "
+        "e2e/test_program_optimizer.py"
     ),
     "release/": "tests/release/ e2e/test_release.py",
     "testplan/": "tests/testplan/",
