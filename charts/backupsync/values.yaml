@@ -54,7 +54,7 @@ worker:
 
 aggregator:
   image:
-    # -- Registry and repository of the default aggregator image, used when a job does not set one.
+    # -- Registry and repository of the default aggregator image, for jobs with training.optimizer and in DDP mode.
     repository: localhost/backupsync-aggregator
     # -- Image tag. Defaults to the chart's appVersion.
     tag: ""

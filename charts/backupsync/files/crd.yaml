@@ -1221,7 +1221,8 @@ spec:
                   archive:
                     description: >-
                       Set by `backupsync submit` for a project that does not fit into a ConfigMap as separate
-                      files. It is unpacked at /program in the workers' pods. A local run ignores it.
+                      files. It is unpacked at /program in the pods that run the code. A local run ignores
+                      it.
                     type: object
                     required:
                     - sha256
