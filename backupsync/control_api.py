@@ -371,6 +371,8 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     rate: float = 0.0
     """Recent iterations per second."""
     learning_rate: float | None = None
+    went_back_to: int | None = None
+    """The iteration to which this aggregator has gone back because of `checkpoint.resumeIteration`."""
     evaluation_problem: str = ""
     """The message or traceback that explains why the latest evaluation has no result; else empty."""
     suspension_problem: str = ""

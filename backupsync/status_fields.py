@@ -170,7 +170,8 @@ class JobTime(Struct, frozen=True, kw_only=True, rename="camel"):
     training time."""
     repeated_seconds: float = 0.0
     """The time of the iterations that were lost by a return to a checkpoint, and had to be computed again.
-    It is part of the training time and of the waiting for slow workers."""
+    It is part of the training time and of the waiting for slow workers. A return that
+    checkpoint.resumeIteration has asked for does not count."""
 
     @property
     def seconds(self) -> float:

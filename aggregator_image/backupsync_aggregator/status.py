@@ -175,6 +175,7 @@ class StatusSources:
     metrics: Metrics
     refusals: RefusalLog
     version_conflict: Callable[[], str]
+    went_back_to: Callable[[], int | None]
     advisor: BackupAdvisor
     scripts: ScriptReports
     memory: MemoryReporter
@@ -333,6 +334,7 @@ class StatusPublisher:
             loss=recorder.loss,
             time_breakdown=self._remarks.breakdown(),
             learning_rate=recorder.learning_rate,
+            went_back_to=self._sources.went_back_to(),
             gradient_norm=recorder.gradient_norm,
             best=self._sources.saver.best.written,
             noise_scale=executor.noise.scale,

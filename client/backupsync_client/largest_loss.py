@@ -58,8 +58,5 @@ def recovery_remedy(details: JobDetails) -> str:
 def _repeat_remedy(job: Job) -> str:
     save = "let the script save more often"
     if not job.script_saves:
-        save = (
-            "unless you went back on purpose, save more often: set or lower checkpoint.everySeconds or "
-            "checkpoint.everyIterations"
-        )
+        save = "save more often: set or lower checkpoint.everySeconds or checkpoint.everyIterations"
     return f"{save}; `backupsync events NAME` says why the job had to go back"

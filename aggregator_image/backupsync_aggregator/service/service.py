@@ -126,6 +126,7 @@ class Service:
 
     def __init__(self, launch: AggregatorLaunch, spec: JobSpec, claim: Claim, memory: MemoryReporter) -> None:
         self._rollback = rollback_of(launch, spec, claim)
+        self._went_back_to: int | None = None
         loaded = load_checkpoint(launch, spec, claim, memory, self._rollback)
         self._source = None if loaded else load_warm_start(spec, launch.checkpoint_directory)
         self._incomplete: LoadedCheckpoint | None = None
@@ -347,6 +348,7 @@ class Service:
             metrics=self._metrics,
             refusals=refusals,
             version_conflict=lambda: self._handshake.auth.version_conflict,
+            went_back_to=lambda: self._went_back_to,
             advisor=self._advisor,
             scripts=scripts,
             memory=self._memory,
@@ -572,6 +574,7 @@ class Service:
             raise
         except CheckpointError as error:
             raise CannotWrite(str(error)) from error
+        self._went_back_to = loaded.iteration
         if abandoned_best is None:
             return None
         self._saver.best.written = None

@@ -49,8 +49,8 @@ def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
     """Return the job's time totals, with the training time that a new aggregator must repeat added.
 
     That is the time since the checkpoint from which it resumes. An event says from which iteration training
-    continues. Nothing is counted in a DDP job, whose aggregator cannot see from which step the script has
-    resumed.
+    continues. Nothing is counted if the user has asked to go back, or in a DDP job, whose aggregator cannot
+    see from which step the script has resumed.
     """
     agg = draft.last_aggregator_status
     latest = agg or draft.status.progress
@@ -61,6 +61,8 @@ def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
     if agg is None or not (agg.is_training or agg.phase == "Succeeded"):
         return account
     resumed_at = min(agg.iteration, agg.checkpoint_iteration or 0)
+    if agg.went_back_to is not None:
+        resumed_at = agg.went_back_to
     lost = max(0, account.reached_iteration - resumed_at)
     computed = account.reached_iteration + account.computed_offset
     lost_seconds = account.running_seconds * lost / max(1, computed, lost)
@@ -70,7 +72,10 @@ def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
     if is_resumed:
         origin = f"the checkpoint at iteration {resumed_at:,}" if resumed_at else "the beginning"
         loss = "no iteration is lost"
-        if lost:
+        if agg.went_back_to is not None:
+            loss = f"spec.checkpoint.resumeIteration has undone {format_count(lost, 'iteration')}"
+            lost_seconds = 0.0
+        elif lost:
             duration = format_duration(lost_seconds)
             loss = f"{format_count(lost, 'iteration')} (about {duration} of training) must be repeated"
         message = f"training continues from {origin}; {loss}"

@@ -210,7 +210,9 @@ def test_with_all_workers_present_the_aggregators_phase_decides_whether_the_job_
     assert job_time(world.status, world.now + 30) == expected
 
 
-def replace_aggregator(world: World, reached: int, resumed_at: int) -> list[str]:
+def replace_aggregator(
+    world: World, reached: int, resumed_at: int, went_back_to: int | None = None
+) -> list[str]:
     """Lose the aggregator at one iteration, and return the events of a successor that resumes at another."""
     world.aggregator.iteration = reached
     world.reconcile()
@@ -227,6 +229,7 @@ def replace_aggregator(world: World, reached: int, resumed_at: int) -> list[str]
             phase="Training",
             iteration=iteration,
             checkpoint_iteration=resumed_at or None,
+            went_back_to=went_back_to,
         )
         result = plan(world.job, structs.replace(observed, aggregator=resumed), world.status, world.now)
         world.status = result.status
@@ -251,3 +254,14 @@ def test_iterations_after_the_checkpoint_are_lost_and_reported_once(resumed_at, 
     assert time.repeated_seconds == lost_seconds
     assert time.shares(None)["repeated_work"] == pytest.approx(lost_seconds / time.seconds)
     assert sum(time.shares(TimeBreakdown(loading_ratio=0.5)).values()) == pytest.approx(1)
+
+
+def test_a_return_that_the_user_asked_for_is_no_loss_but_a_later_crash_is():
+    world = training()
+    world.sections = {"checkpoint": {"path": "/checkpoints", "resumeIteration": 600}}
+    (message,) = replace_aggregator(world, 1000, 620, went_back_to=600)  # it has saved again since
+    assert mentions(message, "iteration 600", "resumeIteration", "400 iterations")
+    assert job_time(world.status).repeated_seconds == 0
+    (message,) = replace_aggregator(world, 700, 600)
+    assert mentions(message, "100 iterations", "must be repeated")
+    assert job_time(world.status).repeated_seconds > 0
