@@ -1,11 +1,12 @@
 """`backupsync run` and `backupsync validate`."""
 
+import dataclasses
 import os
 import sys
 from contextlib import AbstractContextManager, nullcontext
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -20,6 +21,7 @@ from backupsync.runtime.operating_system import require_linux
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Backend, defaults_of, resolved_job
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
+from backupsync.spec.overrides import Override
 from backupsync_client.cli.commands.run_debug import check_debug_options, run_debug
 from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource, is_script, to_yaml
 from backupsync_client.cli.options import Manifest, SetOption, StateDir, option_group, parse_overrides
@@ -46,6 +48,8 @@ from backupsync_client.local.signals import SecondInterrupt
 from backupsync_client.local.state_directory import JobDirectory, state_dir_option, state_root
 from backupsync_client.local.validation import torch_warnings
 from backupsync_client.local.virtual_time import virtual_profile
+
+_RESUME_ITERATION: Final = "checkpoint.resumeIteration"
 
 
 class LogFormat(StrEnum):
@@ -183,7 +187,8 @@ def run(
         source = job_options.source()
     _reject_context(source, context)
     _check_virtual_options(virtual, inject, replay, processes)
-    job = _read(source, dry_run, standalone)
+    text = source.text()
+    job = _read(source, text, dry_run, standalone)
     manifest = source.manifest
     require_linux()
     directory = JobDirectory(state_root(state_dir), job.metadata.name)
@@ -202,6 +207,7 @@ def run(
 
         raise typer.Exit(recompute(job, manifest, replay, checkpoint_path(job, directory)))
     replaced = reason_to_replace(job, directory) if source.is_script and not (replace or resume) else ""
+    arguments = _resume_arguments(source, text, job)
     options = RunOptions(
         replace=replace or bool(replaced),
         resume=resume,
@@ -211,7 +217,7 @@ def run(
         processes=processes,
         standalone=standalone,
         shows_output=not quiet,
-        command_line=with_option(source.command_line, "--standalone") if standalone else source.command_line,
+        command_line=with_option(arguments, "--standalone") if standalone else arguments,
     )
     outputs = Outputs(directory, trace, report, traced=job.spec.trace.limit_mebibytes > 0)
     outputs.check()
@@ -257,15 +263,14 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
         print_message(f"{manifest}: {remark}")
 
 
-def _read(source: JobSource, dry_run: bool, standalone: bool) -> BackupSyncJob:
-    """Read and validate the job for `backupsync run`. With `dry_run`, print its manifest and exit.
+def _read(source: JobSource, text: str, dry_run: bool, standalone: bool) -> BackupSyncJob:
+    """Read and validate the manifest `text` for `backupsync run`. With `dry_run`, print it and exit.
 
     Raises BackupSyncError if the job is invalid, or if `--standalone` is given for a job that does not use
     DDP.
     """
     if is_script(source.file) and not is_file(source.file):
         raise BackupSyncError(f"{source.file}: no such script in {Path.cwd()}")
-    text = source.text()
     job = read_job(source.manifest, source.changes, text)
     if standalone and not job.spec.is_ddp:
         raise BackupSyncError(
@@ -282,6 +287,21 @@ def _read(source: JobSource, dry_run: bool, standalone: bool) -> BackupSyncJob:
                 )
         raise typer.Exit
     return job
+
+
+def _resume_arguments(source: JobSource, text: str, job: BackupSyncJob) -> str:
+    """Return the arguments that resume `job` later, without its `resumeIteration`, which applies only once.
+
+    `text` is its manifest.
+    """
+    if job.spec.checkpoint.resume_iteration is None:
+        return source.command_line
+    removal = Override.parse(f"{_RESUME_ITERATION}=null")
+    settings = [setting for setting in source.changes.settings if setting.path != removal.path]
+    changes = source.changes._replace(settings=tuple(settings))
+    if read_job(source.manifest, changes, text).spec.checkpoint.resume_iteration is not None:
+        changes = changes._replace(settings=(*settings, removal))
+    return dataclasses.replace(source, changes=changes).command_line
 
 
 def _export(variables: dict[str, str]) -> None:
@@ -403,9 +423,12 @@ def _injects(prepared: PreparedJob) -> bool:
 
 def _resume_hint(prepared: PreparedJob) -> str:
     arguments = prepared.settings.manifest_source
+    spec = prepared.directory.read_job().spec
+    if (iteration := due_resume_iteration(spec, prepared.settings.checkpoint_directory)) is not None:
+        arguments = with_option(arguments, f"--set {_RESUME_ITERATION}={iteration}")  # it has yet to go back
     if option := state_dir_option(prepared.directory.root):
         arguments = with_option(arguments, option)
-    if not kind_of(prepared.directory.read_job().spec).can_resume:
+    if not kind_of(spec).can_resume:
         arguments = with_option(arguments, "--script-resumes")
         return f"if the script loads its own checkpoints, resume with `backupsync run {arguments}`"
     return f"resume with `backupsync run {arguments}`"
