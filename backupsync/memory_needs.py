@@ -4,7 +4,6 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, Literal, Self
 
-import yaml
 from msgspec import Struct
 
 from backupsync.spec import JobSpec
@@ -110,11 +109,3 @@ class MemoryNeeds(Struct, frozen=True, kw_only=True, omit_defaults=True):
             container = f"{{name: {role}, resources: {{requests: {memory}, limits: {memory}}}}}"
             lines.append(f"{role}: {{template: {{spec: {{containers: [{container}]}}}}}}")
         return lines
-
-    def manifest_block(self) -> str:
-        """Return YAML for `spec` that sets the memory requests and limits of the aggregator and shards.
-
-        Its lines are short, so that a terminal does not wrap them.
-        """
-        sections = yaml.safe_load("\n".join(self.manifest_lines()))
-        return yaml.safe_dump(sections, default_flow_style=None, sort_keys=False).rstrip()

@@ -30,7 +30,7 @@ def pod_of(role, spec):
 @pytest.mark.parametrize("role", NEEDS.by_role)
 def test_pasting_them_changes_only_the_memory(role):
     before = pod_of(role, SPEC)
-    after = pod_of(role, SPEC | yaml.safe_load(NEEDS.manifest_block()))
+    after = pod_of(role, SPEC | yaml.safe_load("\n".join(NEEDS.manifest_lines())))
 
     memory = {"memory": f"{NEEDS.by_role[role]}Mi"}
     cpu = {"cpu": container(before, role)["resources"]["requests"]["cpu"]}

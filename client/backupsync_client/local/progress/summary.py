@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from textwrap import indent
 
 from msgspec import UNSET, Struct
 from rich.console import Group, RenderableType
@@ -294,9 +293,9 @@ def _labelled(name: str, message: str, style: str = "") -> Text:
 
 
 def _cluster_memory(summary: RunSummary) -> list[Text]:
-    """Return lines that advise how much memory to request for the job's pods on a cluster.
+    """Return a line that advises how much memory to request for the job's pods on a cluster.
 
-    There are none if the model is tiny, or if the manifest already requests enough.
+    There is none if the model is tiny, or if the manifest already requests enough.
     """
     needs = summary.status.memory_needs
     if needs is None or needs.is_tiny:
@@ -304,8 +303,8 @@ def _cluster_memory(summary: RunSummary) -> list[Text]:
     spec = summary.job.spec
     if all(ContainerMemory.in_spec(spec, role).covers(size) for role, size in needs.by_role.items()):
         return []
-    advice = f"on a cluster, {needs.describe()}; add this to the manifest's spec:"
-    return [_labelled("memory", advice), Text(indent(needs.manifest_block(), "  "))]
+    templates = " and ".join(f"spec.{role}.template" for role in needs.by_role)
+    return [_labelled("memory", f"on a cluster, {needs.describe()}; request that in {templates}")]
 
 
 def _output_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
