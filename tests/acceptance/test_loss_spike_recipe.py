@@ -103,3 +103,28 @@ def test_starting_over_refuses_the_field_and_forgets_its_use(tmp_path):
         assert job.run("--replace") == 0
         left = [path.name for path in job.home.checkpoints.iterdir()]
         assert not [name for name in left if "resumed" in name or "abandoned" in name]
+
+
+@pytest.mark.parametrize("is_in_manifest", [False, True])
+def test_going_back_is_no_loss_and_the_printed_command_resumes_without_a_warning(tmp_path, is_in_manifest):
+    with LocalJob(tmp_path, "digits") as job:
+        assert write(job, 20, shards=1).run() == 0
+        manifest = yaml.safe_load(job.manifest.read_text())
+        manifest["spec"]["training"]["iterations"] = 10**6
+        options = ["--set", f"checkpoint.resumeIteration={CHOSEN}"]
+        if is_in_manifest:
+            manifest["spec"]["checkpoint"]["resumeIteration"] = CHOSEN
+            options = []
+        job.manifest.write_text(yaml.safe_dump(manifest))
+        job.start("--resume", *options)
+        job.wait(lambda: mentions(job.output, "TrainingResumed", str(CHOSEN), "8 iterations"))
+        job.interrupt()
+        assert job.finish() == 130, job.explain()
+        assert job.status.time.repeated_seconds == 0
+
+        (command,) = re.findall(r"resume with `backupsync (.*?)`", job.output)
+        end = f"training.iterations={job.status.progress.iteration + 1}"
+        resumed = job.call(*shlex.split(command), "--set", end)
+        assert resumed.returncode == 0
+        assert mentions(resumed.stderr, "resuming", "latest checkpoint")
+        assert "already used" not in resumed.stderr

@@ -256,12 +256,12 @@ def test_iterations_after_the_checkpoint_are_lost_and_reported_once(resumed_at, 
     assert sum(time.shares(TimeBreakdown(loading_ratio=0.5)).values()) == pytest.approx(1)
 
 
-def test_a_return_that_the_user_asked_for_is_no_loss_but_a_later_crash_is():
+@pytest.mark.parametrize(("went_back_to", "lost_seconds"), [(600, 0), (None, 40)])
+def test_a_return_that_the_user_asked_for_is_no_loss_unlike_a_later_crash(went_back_to, lost_seconds):
     world = training()
     world.sections = {"checkpoint": {"path": "/checkpoints", "resumeIteration": 600}}
-    (message,) = replace_aggregator(world, 1000, 620, went_back_to=600)  # it has saved again since
-    assert mentions(message, "iteration 600", "resumeIteration", "400 iterations")
-    assert job_time(world.status).repeated_seconds == 0
-    (message,) = replace_aggregator(world, 700, 600)
-    assert mentions(message, "100 iterations", "must be repeated")
-    assert job_time(world.status).repeated_seconds > 0
+    resumed_at = 620 if went_back_to else 600  # a fast job has saved again before the first poll
+    (message,) = replace_aggregator(world, 1000, resumed_at, went_back_to)
+    assert mentions(message, "iteration 600", "400 iterations")
+    assert ("must be repeated" in message) == bool(lost_seconds)
+    assert job_time(world.status).repeated_seconds == lost_seconds

@@ -276,9 +276,11 @@ def test_the_summary_gives_the_memory_for_a_cluster_until_the_manifest_has_it():
         return console.export_text()
 
     needs = MemoryNeeds(aggregator_mebibytes=320, shard_mebibytes=2400, shards=3)
-    (block,) = re.findall(r"^  aggregator:\n(?:  .*\n)+", summary(MANIFEST, needs), re.MULTILINE)
+    text = " ".join(summary(MANIFEST, needs).split())
+    assert mentions(text, "320Mi", "2400Mi", "spec.aggregator.template", "spec.shard.template")
+    assert "containers" not in text
     pasted = yaml.safe_load(MANIFEST)
-    pasted["spec"] |= yaml.safe_load(block)
+    pasted["spec"] |= yaml.safe_load("\n".join(needs.manifest_lines()))
     assert "memory" not in summary(yaml.safe_dump(pasted), needs)
     assert "memory" not in summary(MANIFEST, structs.replace(needs, is_tiny=True))
 

@@ -1,9 +1,8 @@
 """`backupsync run` and `backupsync validate`."""
 
-import dataclasses
 import os
 import sys
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -301,7 +300,7 @@ def _resume_arguments(source: JobSource, text: str, job: BackupSyncJob) -> str:
     changes = source.changes._replace(settings=tuple(settings))
     if read_job(source.manifest, changes, text).spec.checkpoint.resume_iteration is not None:
         changes = changes._replace(settings=(*settings, removal))
-    return dataclasses.replace(source, changes=changes).command_line
+    return source._replace(changes=changes).command_line
 
 
 def _export(variables: dict[str, str]) -> None:
@@ -424,8 +423,11 @@ def _injects(prepared: PreparedJob) -> bool:
 def _resume_hint(prepared: PreparedJob) -> str:
     arguments = prepared.settings.manifest_source
     spec = prepared.directory.read_job().spec
-    if (iteration := due_resume_iteration(spec, prepared.settings.checkpoint_directory)) is not None:
-        arguments = with_option(arguments, f"--set {_RESUME_ITERATION}={iteration}")  # it has yet to go back
+    iteration = spec.checkpoint.resume_iteration
+    with suppress(BackupSyncError):  # an unreachable object store must not cost the summary
+        iteration = due_resume_iteration(spec, prepared.settings.checkpoint_directory)
+    if iteration is not None:  # the job has yet to go back
+        arguments = with_option(arguments, f"--set {_RESUME_ITERATION}={iteration}")
     if option := state_dir_option(prepared.directory.root):
         arguments = with_option(arguments, option)
     if not kind_of(spec).can_resume:
