@@ -462,6 +462,8 @@ def _exit_event(replica: Replica, status: JobStatus, *, is_ddp: bool) -> Event:
     handed_over = replica.exit_code == Exit.FENCED and replica.id.role == "shard"
     if replica.exit_code == 0 or handed_over:
         return event("Normal", reasons.EXITED, message)
+    if replica.exit_code == Exit.BAD_INPUT and len(replica.message.splitlines()) == 1:
+        return event("Normal", reasons.EXITED, message, replica.message)  # the planner repeats this refusal
     if out_of_memory_line(replica.message):
         message = f"{name_of(replica.id)} ran out of memory"
     elif killed := killed_by(replica.exit_code):

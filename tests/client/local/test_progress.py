@@ -561,3 +561,20 @@ def test_the_summary_counts_the_crashes_of_removed_workers():
     console = Console(file=io.StringIO(), width=120, record=True)
     console.print(render_summary(ending))
     assert f"6 crashes of workers 0, {removed}" in console.export_text()
+
+
+def test_the_summary_gives_the_remedy_of_a_failure_once():
+    remedy = "take the rank from RANK"
+    shot = snapshot(remarks=(Remark("SameRank", "rank 1 gave its sampler the rank 0", remedy),))
+    failed = JobCondition(
+        type="Failed", status="True", reason="ProgramRefused", message=f"same data; {remedy}"
+    )
+    ending = RunSummary(
+        job=shot.job, status=JobStatus(phase="Failed", progress=shot.aggregator, conditions=(failed,)),
+        report=None, checkpoints="out", trace="t", report_path=Path("r"), logs="l", go_on="",
+    )  # fmt: skip
+    console = Console(file=io.StringIO(), width=200, record=True)
+    console.print(render_summary(ending))
+    text = console.export_text()
+    assert "gave its sampler" in text
+    assert text.count("the rank from RANK") == 1

@@ -10,7 +10,7 @@ from typing import IO
 import msgspec
 
 from backupsync import reasons
-from backupsync.formatting import format_count
+from backupsync.formatting import FAILURE_PREFIX, format_count
 from backupsync.kube.job_status import is_aggregator_silent
 from backupsync.report.comparison import label_metrics
 from backupsync_client.display import EVERY_SECONDS, Display, LiveDisplay, PlainDisplay
@@ -116,8 +116,8 @@ class _Reporter(Display):
         self.update(phase, line, lambda height: render_live(snapshot, max(3, height - _OTHER_LINES)))
 
     def show_event(self, event: Event) -> None:
-        """Show an event, unless it is routine, or is a worker's exit with an error that was already shown."""
-        if is_routine(event):
+        """Show an event, unless it is routine, or its error was already shown or is left to the summary."""
+        if is_routine(event) or event.message.startswith(FAILURE_PREFIX):
             return
         shortened = self._tracebacks.shorten(event)
         if event.role == "worker" and shortened != event:

@@ -79,7 +79,7 @@ def render_summary(summary: RunSummary) -> RenderableType:
     parts += _untrained(summary)
     parts += _crashes(summary.status, has_remedy=bool(remedy))
     parts += device_line(summary.status.progress.members if summary.status.progress else ())
-    parts += [_labelled("note", remark.message, "yellow") for remark in _remarks(summary)]
+    parts += _notes(summary)
     spec = summary.job.spec
     joins = spec.program.script and not spec.is_ddp
     if joins and summary.status.phase not in ("Succeeded", "Failed"):
@@ -159,6 +159,15 @@ def _resume_point(summary: RunSummary, iterations: int) -> Text:
     if any(remark.reason == reasons.CHECKPOINTS_MISSING for remark in _remarks(summary)):
         why = "its last checkpoint could not be written, as the note below says"
     return Text(f"\nthe job will {where}, and lose {format_count(lost, 'iteration')}: {why}", "yellow")
+
+
+def _notes(summary: RunSummary) -> Iterator[Text]:
+    """Yield a line for each of the run's warnings, without a remedy that its failure has already given."""
+    conditions = summary.status.conditions
+    failures = [c.message for c in conditions if (c.type, c.status) == ("Failed", "True")]
+    for remark in _remarks(summary):
+        is_repeated = any(remark.remedy in failure for failure in failures)
+        yield _labelled("note", remark.fact if is_repeated else remark.message, "yellow")
 
 
 def _remarks(summary: RunSummary) -> Sequence[Remark]:
