@@ -3528,6 +3528,7 @@ spec:
                     description: >-
                       The time of the iterations that were lost by a return to a checkpoint, and had to
                       be computed again. It is part of the training time and of the waiting for slow workers.
+                      A return that checkpoint.resumeIteration has asked for does not count.
                     type: number
               stragglerRule:
                 description: The rule that decides when a slow worker is replaced.

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import typer
-from msgspec import Struct
+from msgspec import Struct, structs
 from msgspec.structs import asdict
 from rich.console import Group, RenderableType
 from rich.text import Text
@@ -180,7 +180,7 @@ class ClusterBackend(Struct, frozen=True):
         loses_work = changed.ddp and not changed.resumes and changed.state == "Running"
         refusal = why_not_suspended(on_cluster=True) if loses_work else ""
         message = describe_suspension(job, self.flags, before=before, wanted=wanted, refusal=refusal)
-        return _changed(changed, message)
+        return structs.replace(_changed(changed, message), code=1 if wanted and refusal else 0)
 
     def delete(
         self, job: str, *, checkpoints: bool, all_runs: bool, wait: bool, timeout: float | None

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import typer
-from msgspec import Struct, to_builtins
+from msgspec import Struct, structs, to_builtins
 from pydantic import ValidationError
 from rich.table import Table
 
@@ -357,7 +357,7 @@ class LocalBackend(Struct, frozen=True):
         loses_work = not kind_of(changed.spec).can_resume and directory.read_status().phase == "Running"
         refusal = why_not_suspended(on_cluster=False) if loses_work else ""
         message = describe_suspension(job, self.flags, before=before, wanted=wanted, refusal=refusal)
-        return _changed(changed, message)
+        return structs.replace(_changed(changed, message), code=1 if wanted and refusal else 0)
 
     def delete(
         self,

@@ -412,6 +412,8 @@ def test_a_deleted_job_is_resumed_from_the_claims_in_its_object_store(fake, tmp_
 @pytest.mark.parametrize(("options", "refuses"), [("", True), ("--script-resumes", False)])
 def test_suspend_says_at_once_that_a_script_that_does_not_resume_trains_on(fake, options, refuses):
     earlier_job(fake, options, "Running")
-    printed = " ".join(CliRunner().invoke(app, ["suspend", "train", "--cluster"]).stdout.split())
+    result = CliRunner().invoke(app, ["suspend", "train", "--cluster"])
+    printed = " ".join(result.stdout.split())
+    assert result.exit_code == (1 if refuses else 0)
     assert mentions(printed, "SuspendRefused", "delete it", "--script-resumes") == refuses
     assert ("is being suspended" in printed) != refuses

@@ -435,6 +435,7 @@ def test_a_script_that_does_not_resume_refuses_its_suspension_and_finishes(job):
     start(job, TRAINS_UNTIL_TOLD, resumes=False).wait(lambda: job.iteration > 0)
     suspended = job.call("suspend", job.name, "--local")
     assert mentions(" ".join(suspended.stdout.split()), "SuspendRefused", "Ctrl-C", "--script-resumes")
+    assert suspended.returncode == 1
     job.wait(lambda: job.status.suspend_refused)
     scaled = job.call("scale", job.name, "--local", "--workers", "3")
     assert "keep the sum at 2" in " ".join(scaled.stderr.split())
