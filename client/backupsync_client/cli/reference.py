@@ -98,7 +98,7 @@ and the trace, but never deletes the script's files.
 | code | meaning |
 |---|---|
 | 0 | success; for `run`, `submit --follow` and `wait`, the job reached the expected state |
-| 1 | the job failed, is a DDP job that refuses `suspend`, or can no longer reach the state that `wait` waits for |
+| 1 | the job failed, refuses `suspend` in DDP mode, or can no longer reach the state that `wait` waits for |
 | 2 | invalid input, or the job cannot be reached; the message gives the cause and a remedy |
 | 78 | a Python package is missing; the message says how to install it |
 | 124 | `wait --timeout` expired |

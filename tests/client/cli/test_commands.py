@@ -229,7 +229,7 @@ def test_status_prints_a_view_or_json(call, home):
 
 def test_jobs_are_listed(call, home):
     result = call("list", "--local")
-    assert result.stdout.splitlines()[1].split() == ["digits", "Running", "212", "no"]
+    assert result.stdout.splitlines()[1].split() == ["digits", "Running", "212", "-", "no"]
     printed = json.loads(call("list", "--local", "-o", "json").stdout)
     assert printed == [{"name": "digits", "state": "Running", "iteration": 212, "pid": None}]
 
