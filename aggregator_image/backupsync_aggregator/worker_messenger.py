@@ -94,6 +94,7 @@ class Messenger:
             stream_state=effect.stream_state or UNSET,
             data_shards=effect.data_shards or UNSET,
             grouping=self._grouping or UNSET,
+            progress=store.rate.progress(),
         )
         self._sender.send(peer, assign)
         if sends_parameters and peer.order is not None:  # it starts to compute while they arrive
@@ -113,7 +114,7 @@ class Messenger:
             store.shards.send(peer.member, "ema", iteration, written=earlier is not None)
         self._sender.send_section(peer, "ema", iteration, section)
         self._sender.forget_version("ema")
-        self._sender.send(peer, wire.Evaluate(iteration, store.parameters.averaged))
+        self._sender.send(peer, wire.Evaluate(iteration, store.parameters.averaged, store.rate.share_done()))
 
     def dismiss(self, peer: Peer, why: LeaveReason, detail: str, store: ParameterStore | None) -> None:
         """Tell a worker to leave the job, with the reason `why` and its explanation in words, `detail`.

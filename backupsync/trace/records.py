@@ -212,15 +212,18 @@ class Iteration(_Line, tag="iteration", frozen=True, kw_only=True):
     loss: float | None = None
     """Mean of the accepted gradients' finite losses, weighted by their `weight`, or else their `examples`."""
     learning_rate: float | None = None
-    """Learning rate of the first parameter group."""
+    """Learning rate of the first parameter group that has a trainable tensor."""
+    scheduled: tuple[dict[str, Any], ...] | UnsetType = UNSET
+    """For each parameter group, the settings that the program's `schedule` method has changed, before
+    `warmup` and `scaling`. They are those of the first accepted gradient. Omitted if it has changed none."""
     note: str | None = None
     """Why the update did not simply average `required` gradients: EndOfData (the data ran out), Redistributed
     (workers also computed for missing ones), Shrunk (the job continued without missing workers) or Resized
     (it was being scaled down). None for a usual update."""
     left_out: float | UnsetType = UNSET
     """In a job with `epochs`, the mini-batches that were left out of training since the last update, in units
-    of full ones. They still advance a learning-rate schedule that ends with the job. Omitted if there were
-    none, or no schedule."""
+    of full ones. They still advance the job's progress, and a learning-rate schedule that ends with the job.
+    Omitted if there were none."""
     scale: float | UnsetType = UNSET
     """Factor by which the mean gradient was clipped; omitted if it was not."""
     logged: dict[str, float] | UnsetType = UNSET

@@ -6,7 +6,7 @@ shared memory instead. Nothing is ever unpickled. A field that is `UNSET` is not
 
 import re
 from enum import StrEnum
-from typing import Annotated, Final, Literal, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -14,7 +14,7 @@ from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.busy_threads import ThreadLoad
 from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES
 
-PROTOCOL: Final = 22
+PROTOCOL: Final = 23
 """The version of the messages between all processes of a job: the aggregator, workers, shards and DDP ranks.
 Any change of a message needs a new one."""
 
@@ -35,6 +35,7 @@ AFTER_LOOP: Final = "after-loop"
 
 Index = Annotated[int, Meta(ge=0, le=2**62)]
 Rank = Annotated[int, Meta(ge=0, lt=2000)]
+Share = Annotated[float, Meta(ge=0, le=1)]
 Short = Annotated[str, Meta(max_length=512)]
 Detail = Annotated[str, Meta(max_length=4096)]
 Nonce = Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -42,6 +43,8 @@ Mac = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 ThreadLoads = Annotated[tuple[ThreadLoad, ...], Meta(max_length=MAX_THREADS)]
 Keywords = tuple[dict[str, float | tuple[float, ...]], ...]
+GroupValues = tuple[dict[str, Any], ...]
+"""Some settings of each of an optimizer's parameter groups, as plain data."""
 
 
 class Message(Struct, frozen=True, tag_field="op", forbid_unknown_fields=True):
@@ -498,6 +501,8 @@ class Commit(Message, tag="commit", frozen=True):
     `groupByLength` its greatest length."""
     own_data: bool = False
     """Whether the script has read the data itself, so that the ticket does not say which examples it had."""
+    scheduled: GroupValues = ()
+    """The settings that the program's `schedule` method has changed for this iteration; empty if none."""
 
 
 class Buffers(Message, tag="buffers", frozen=True):
@@ -824,6 +829,8 @@ class Assign(Message, tag="assign", frozen=True):
     `stream_state`."""
     grouping: LengthGrouping | UnsetType = UNSET
     """With `groupByLength`, how the shuffled examples are cut into windows that are each sorted by length."""
+    progress: Share | None = None
+    """The share of the job that precedes this iteration; None if the job's length is unknown."""
 
 
 class Verdict(Message, tag="verdict", frozen=True):
@@ -852,6 +859,8 @@ class Evaluate(Message, tag="evaluate", frozen=True):
 
     iteration: Index
     averaged: bool
+    progress: Share | None = None
+    """The share of the job that is done; None if the job's length is unknown."""
 
 
 class AbortEvaluation(Message, tag="abort-evaluation", frozen=True):

@@ -95,6 +95,7 @@ class InProcessStore(StoreBase):
             extra=update.extra,
             missing=update.missing(self.spec),
             mini_batches=len(update.tickets),
+            scheduled=update.scheduled,
         )
         return UpdateStats(applied.learning_rate, applied.scale, applied.noise, applied.normalized)
 

@@ -41,6 +41,7 @@ class SchedulePosition:
         saved = progress.get("schedule", {})
         self._workers: int | None = saved.get("workers")
         self._gradients: float = saved.get("gradients", 0)
+        self._unscheduled: float = saved.get("unscheduled", 0)
         self._worth: float | None = saved.get("worth")
         self._extra_examples: int = saved.get("extra_examples", 0)
         self._noise = msgspec.convert(saved.get("noise", {}), NoiseMeter)
@@ -72,6 +73,7 @@ class SchedulePosition:
         store.rate.noise = self._noise
         store.rate.examples = self._examples
         store.rate.extra_examples = self._extra_examples
+        store.rate.unscheduled = self._unscheduled
         store.rate.worth = self._worth or self._gradients / store.spec.reference_workers
         if self._replayed is not None:
             paces = paces_of(read_trace(self._replayed))
@@ -116,6 +118,7 @@ class SchedulePosition:
         return {
             "workers": self._workers,
             "gradients": self._rate.gradients if self._rate else 0,
+            "unscheduled": self._rate.unscheduled if self._rate else 0,
             "batch_size": self._batch_size,
             "batches_per_epoch": self._per_epoch,
             "worth": self._rate.worth if self._rate else 0.0,

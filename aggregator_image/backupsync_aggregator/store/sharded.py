@@ -161,12 +161,14 @@ class ShardedStore(StoreBase):
         plan = plan_update(
             self.spec,
             self.rate,
+            model.schema,
             sizes,
             update.examples_before,
             norm,
             update.extra,
             update.missing(self.spec),
             len(update.tickets),
+            update.scheduled,
         )
         for position, value in written.items():
             entry = model.schema.trainable[position]

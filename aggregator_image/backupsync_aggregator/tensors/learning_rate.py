@@ -6,27 +6,43 @@ schedule follows the applied gradients, so with more workers each update takes a
 examples, a short mini-batch counts as its fraction of a full one, as it does in the job's length.
 
 The schedule is a torch scheduler on a shadow optimizer with the real optimizer's groups. Its state depends
-only on the step count, so checkpoints need not store it. Scaling follows the number of accepted gradients,
-never N + b (Chen et al., appendix A.2: 0.045·N). The gradients that `adaptiveWait` adds after the N-th
-depend on timing, so they count only as progress through a job that ends by epochs or examples.
+only on the step count, so checkpoints need not store it. A program's `schedule` method runs in the workers
+instead, and its values come with the gradients.
+
+Scaling follows the number of accepted gradients, never N + b (Chen et al., appendix A.2: 0.045·N). The
+gradients that `adaptiveWait` adds after the N-th depend on timing, so they count only as progress through a
+job that ends by epochs or examples.
 """
 
 import inspect
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
 import torch
 
+from backupsync.formatting import format_count
 from backupsync.gradient_noise import NoiseMeter, adascale_gain, rate_factor
 from backupsync.optim.optimizer import KIND, Group, assign_groups, build, optimizer_classes
-from backupsync.spec import JobSpec, Mode, OptimizerSpec, Scaling, ScheduleSpec, TrainingSpec
+from backupsync.optim.plain_values import from_plain, to_plain
+from backupsync.spec import (
+    JobSpec,
+    ManifestError,
+    Mode,
+    OptimizerSpec,
+    Problem,
+    Scaling,
+    ScheduleSpec,
+    TrainingSpec,
+)
 from backupsync.trace import Header, Line, Pace, Resumed
 from backupsync.trace.migration import recorded_pace
-from backupsync.wire.messages import Keywords
+from backupsync.wire.messages import GroupValues, Keywords
+from backupsync.wire.optimizer_description import OptimizerDescription
+from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.lr_schedulers import (
     BuiltScheduler,
     build_scheduler,
@@ -103,17 +119,19 @@ def paces_of(lines: Iterable[Line]) -> Paces:
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """The learning rate, and any scheduled momentum, of each parameter group for one update.
+    """The learning rate, and any other scheduled values, of each parameter group for one update.
 
-    The first group has the parameters that match none of the manifest's groups.
+    The first group of the manifest's optimizer has the parameters that match none of its `groups`.
     """
 
-    groups: tuple[dict[str, Any], ...]
+    groups: GroupValues
+    reported: int = 0
+    """The index of the group whose rate the job reports."""
 
     @property
     def base(self) -> float:
-        """The learning rate of the parameters that match none of the manifest's parameter groups."""
-        return float(self.groups[0]["lr"])
+        """The learning rate that the job reports."""
+        return float(self.groups[self.reported]["lr"])
 
 
 class LearningRate:
@@ -123,7 +141,14 @@ class LearningRate:
     tuned for. It assumes a job with that many until `follow` sets the schedule's real length and speed.
     """
 
-    def __init__(self, training: TrainingSpec, reference_workers: int, local_steps: int = 1) -> None:
+    def __init__(
+        self,
+        training: TrainingSpec,
+        reference_workers: int,
+        local_steps: int = 1,
+        program_optimizer: OptimizerDescription | None = None,
+    ) -> None:
+        """`program_optimizer` is None if the manifest has an optimizer. Raises as `change_optimizer` does."""
         self._local_steps = local_steps
         self._local: tuple[Keywords, ...] = ()
         self._ahead: dict[tuple[int | None, int], list[dict[str, Any]]] = {}
@@ -138,11 +163,13 @@ class LearningRate:
         self._training = training
         self._reference = reference_workers
         self._paces: Paces = [(0, pace_by(training, reference_workers, reference_workers * local_steps))]
-        self._schedule = Schedule(training.optimizer, training.schedule)
         self.updates = 0
         self.gradients: float = 0
         """The number of mini-batches applied so far, which is the job's progress through the schedule. A
         smaller mini-batch can count as a fraction."""
+        self.unscheduled: float = 0
+        """The mini-batches that have used up the job's epochs without counting in `gradients`, such as
+        skipped ones. It stays 0 if the manifest's schedule ends with the job, and so counts them."""
         self.batch_weight: Callable[[], float] = lambda: 1
         """Returns how much one full mini-batch counts towards the schedule's progress. That is 1 unless the
         job has resumed with another `batchSize`."""
@@ -151,8 +178,35 @@ class LearningRate:
         AdaScale's estimate, with the number of workers that the learning rate was tuned for. With `scaling:
         Adaptive`, a schedule that does not depend on the job's length uses this as its step number."""
         self.noise = NoiseMeter()
-        optimizer = training.optimizer
-        self._classes = [optimizer.name, *(group.name or optimizer.name for group in optimizer.groups)]
+        optimizer = program_optimizer or training.optimizer
+        assert optimizer is not None, "neither the manifest nor the program has an optimizer"
+        self.change_optimizer(optimizer)
+
+    def change_optimizer(self, optimizer: OptimizerSpec | OptimizerDescription) -> None:
+        """Compute the rates for the groups of `optimizer` from now on, at the same position in the job.
+
+        Raises ManifestError if the manifest's schedule does not fit the groups of a program's optimizer.
+        """
+        schedule = Schedule(optimizer, self._training.schedule)
+        if isinstance(optimizer, OptimizerDescription):
+            _try_on_program_groups(schedule, self._training.schedule, len(optimizer.groups))
+        self._schedule = schedule
+        self._optimizer = optimizer
+        self._classes = _class_names(optimizer)
+        self._reported: dict[bytes, int] = {}
+
+    def reported_group(self, schema: Schema) -> int:
+        """Return the index of the first parameter group that has a trainable tensor of `schema`."""
+        if schema.hash not in self._reported:
+            if isinstance(self._optimizer, OptimizerSpec):
+                is_used = [
+                    bool(group.positions) for group in assign_groups(self._optimizer, schema.trainable)
+                ]
+            else:
+                trainable = {entry.name for entry in schema.trainable}
+                is_used = [not trainable.isdisjoint(group.parameters) for group in self._optimizer.groups]
+            self._reported[schema.hash] = is_used.index(True) if any(is_used) else 0
+        return self._reported[schema.hash]
 
     def follow(self, paces: Paces, updates: int = 0, gradients: float = 0) -> None:
         """Set a job's position in its learning-rate schedule, and how fast the schedule advances.
@@ -180,11 +234,12 @@ class LearningRate:
             self.extra_examples += sum(sizes[-extra:])
         if pace.by_examples is True and sizes:
             batches = sum(sizes) / training.batch_size
-        elif self._local_steps == 1 or (training.epochs is not None and self._schedule.uses_job_length):
-            # An epoch's last ticket is short. It counts in full if the job's length is known in tickets.
-            batches = gradients * self._local_steps - missing
+        elif self._local_steps == 1:
+            batches = gradients - missing
         else:
             batches = sum(math.ceil(size / training.batch_size) for size in sizes)
+            if training.epochs is not None:  # its length is in tickets, of which an epoch's last is short
+                self._use_up(gradients * self._local_steps - batches)
         self.gradients += batches * self.batch_weight()
         self._local = ()
         gain = adascale_gain(gradients - extra, self._reference, self.noise.guess)
@@ -195,26 +250,49 @@ class LearningRate:
         self.worth += gain
 
     def leave_out(self, tickets: float) -> None:
-        """Advance the learning-rate schedule by a number of mini-batches (`tickets`) that were skipped.
+        """Advance the job's progress by skipped tickets, and the schedule if it ends with the job."""
+        self._use_up(tickets * self._local_steps)
 
-        If workers take several optimizer steps per update, each of `tickets` stands for one mini-batch per
-        step. This applies only to a schedule that depends on the job's length.
-        """
+    def _use_up(self, batches: float) -> None:
         if self._schedule.uses_job_length:
-            self.gradients += tickets * self._local_steps * self.batch_weight()
+            self.gradients += batches * self.batch_weight()
             self._local = ()
+        else:
+            self.unscheduled += batches * self.batch_weight()
 
-    def at(self, examples: int, accepted: int) -> Rates:
+    def progress(self) -> float | None:
+        """Return the next update's step in a schedule that ends with the job, as a share of all its steps.
+
+        None means that the job's length is unknown.
+        """
+        pace = self._pace()
+        if not pace.steps:
+            return None
+        step = self._position(pace, self.gradients + self.unscheduled) // self._reference
+        return min(step, pace.steps - 1) / pace.steps
+
+    def share_done(self) -> float | None:
+        """Return `progress` for an evaluation. A step that has begun counts as done, so that it reaches 1."""
+        pace = self._pace()
+        if not pace.steps:
+            return None
+        steps = math.ceil(self._position(pace, self.gradients + self.unscheduled) / self._reference)
+        return min(steps, pace.steps) / pace.steps
+
+    def at(self, examples: int, accepted: int, scheduled: GroupValues = ()) -> Rates:
         """Return each parameter group's learning rate for the next update.
 
         `examples` is the number trained on so far, and `accepted` the number of gradients that the update
-        averages.
+        averages. `scheduled` has the values that the program's `schedule` method has changed, if any.
         """
         pace = self._pace()
         self._schedule.advance(self._steps(pace), pace.steps)
         warmup = self._warmup(examples - self.extra_examples)
         factors = (warmup * self._scaling(accepted, name) for name in self._classes)
-        groups = zip(self._schedule.groups(), factors, strict=True)
+        values = self._schedule.groups()
+        if scheduled:
+            values = [group | changes for group, changes in zip(values, scheduled, strict=True)]
+        groups = zip(values, factors, strict=True)
         return Rates(tuple(group | {"lr": group["lr"] * factor} for group, factor in groups))
 
     def local(self, workers: int | None = None) -> tuple[Keywords, ...]:
@@ -252,9 +330,11 @@ class LearningRate:
     def _steps(self, pace: Pace) -> int:
         if self._training.scaling is Scaling.ADAPTIVE and not self._schedule.uses_job_length:
             return int(self.worth)
-        if pace.gradients is not None:
-            return self.updates * pace.gradients // self._reference
-        return int(self.gradients // self._reference)
+        return int(self._position(pace, self.gradients) // self._reference)
+
+    def _position(self, pace: Pace, batches: float) -> float:
+        """Return how many gradients the updates so far count as: `batches`, unless all count the same."""
+        return batches if pace.gradients is None else self.updates * pace.gradients
 
     def _warmup(self, examples: int) -> float:
         warmup = self._training.warmup
@@ -280,13 +360,15 @@ class Schedule:
     It advances one step at a time, so that schedulers that depend on the previous rate are exact.
     """
 
-    def __init__(self, optimizer: OptimizerSpec, schedule: ScheduleSpec | None) -> None:
+    def __init__(
+        self, optimizer: OptimizerSpec | OptimizerDescription, schedule: ScheduleSpec | None
+    ) -> None:
         self._optimizer = optimizer
         self._config = schedule_config(schedule) if schedule else None
         self.uses_job_length = self._config is not None and takes_length(self._config)
         """Whether the learning-rate schedule depends on the job's length, because the manifest omits its own
         length or gives its warmup as a fraction."""
-        self._shadow = _shadow(assign_groups(optimizer, ()), optimizer)
+        self._shadow = _shadow(optimizer)
         self._built: BuiltScheduler | None = None
         self._steps = 0
         self._length: int | None = None
@@ -303,7 +385,7 @@ class Schedule:
         if self.uses_job_length and length is not None:
             steps = min(steps, length - 1)  # the last examples may come in smaller batches than the others
         if self._built is None or length != self._length or steps < self._steps:
-            self._shadow = _shadow(assign_groups(self._optimizer, ()), self._optimizer)
+            self._shadow = _shadow(self._optimizer)
             self._built = build_scheduler(self._config, self._shadow, length)
             self._length = length
             self._steps = 0
@@ -321,16 +403,18 @@ class Schedule:
         """Return each parameter group's current `lr`, and its momentum if the schedule cycles that too."""
         cycles_momentum = self._built is not None and getattr(self._built.scheduler, "cycle_momentum", False)
         return [
-            {"lr": group["lr"], **(self._cycled(group) if cycles_momentum else {})}
-            for group in self._shadow.param_groups
+            {"lr": group["lr"], **(self._cycled(index, group) if cycles_momentum else {})}
+            for index, group in enumerate(self._shadow.param_groups)
         ]
 
-    def _cycled(self, group: dict[str, Any]) -> dict[str, Any]:
+    def _cycled(self, index: int, group: dict[str, Any]) -> dict[str, Any]:
         """Return the momentum that a cyclic schedule has set for `group`, as `betas` or as `momentum`.
 
         torch chooses between those keys by the first group's optimizer, but this group's may use the other.
         """
         momentum = group["betas"][0] if "betas" in self._shadow.defaults else group["momentum"]
+        if isinstance(self._optimizer, OptimizerDescription):
+            return _with_momentum(self._optimizer.groups[index].settings, momentum)
         if _has_betas(group.get(KIND, self._optimizer.name)):
             return {"betas": (momentum, *group["betas"][1:])}
         return {"momentum": momentum}
@@ -341,8 +425,46 @@ def _has_betas(optimizer: str) -> bool:
     return "betas" in inspect.signature(optimizer_classes()[optimizer]).parameters
 
 
-def _shadow(groups: Sequence[Group], spec: OptimizerSpec) -> torch.optim.Optimizer:
-    """Return a dummy optimizer for a scheduler to act on: these `groups`, each with one tiny tensor."""
+def _with_momentum(settings: Mapping[str, Any], momentum: float) -> dict[str, Any]:
+    """Return the change that gives a program's group this momentum; none if its optimizer has no momentum."""
+    if "betas" in settings:
+        return {"betas": to_plain((momentum, *from_plain(settings["betas"])[1:]))}
+    return {"momentum": momentum} if "momentum" in settings else {}
+
+
+def _class_names(optimizer: OptimizerSpec | OptimizerDescription) -> list[str]:
+    if isinstance(optimizer, OptimizerSpec):
+        return [optimizer.name, *(group.name or optimizer.name for group in optimizer.groups)]
+    return [optimizer.optimizers[group.optimizer].name for group in optimizer.groups]
+
+
+def _shadow(optimizer: OptimizerSpec | OptimizerDescription) -> torch.optim.Optimizer:
+    """Return a dummy optimizer for a scheduler to act on, with one tiny tensor in each of the same groups."""
+    if isinstance(optimizer, OptimizerSpec):
+        return _with_dummies(optimizer, [group.keywords for group in assign_groups(optimizer, ())])
+    rates = [{"lr": group.settings["lr"]} for group in optimizer.groups]
+    shadow = _with_dummies(OptimizerSpec(name="SGD", lr=1), rates)
+    # Transformers' polynomial schedule decays from the constructor's rate.
+    shadow.defaults["lr"] = optimizer.optimizers[0].arguments.get("lr") or shadow.defaults["lr"]
+    return shadow
+
+
+def _with_dummies(spec: OptimizerSpec, groups: Sequence[dict[str, Any]]) -> torch.optim.Optimizer:
     dummies = [torch.zeros(1, 1) for _ in groups]
-    alone = [Group((index,), group.keywords) for index, group in enumerate(groups)]
-    return build(spec, alone, dummies)
+    return build(spec, [Group((index,), keywords) for index, keywords in enumerate(groups)], dummies)
+
+
+def _try_on_program_groups(schedule: Schedule, spec: ScheduleSpec | None, groups: int) -> None:
+    """Raise ManifestError if the manifest's schedule rejects the groups, as a list of too few rates does."""
+    if spec is None:
+        return
+    try:
+        schedule.advance(0, None)
+    except Exception as error:  # each class raises its own exception types
+        why = (
+            f"is rejected by {spec.name} for the {format_count(groups, 'parameter group')} of the program's "
+            f"optimizer: {error}; give one value for all groups, or a list with one for each in their order"
+        )
+        raise ManifestError(
+            "manifest", [Problem("spec.training.schedule", repr(spec.keywords), why)]
+        ) from error

@@ -19,6 +19,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.gradient_noise import NoiseSample
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
+from backupsync.wire.messages import GroupValues
 from backupsync.wire.quantization import delta_form
 from backupsync.wire.schema import Schema, Slot
 from backupsync.wire.shared_memory import SharedMemory
@@ -190,12 +191,14 @@ class ModelState:
         extra: int = 0,
         missing: float = 0,
         mini_batches: int | None = None,
+        scheduled: GroupValues = (),
     ) -> UpdateResult:
         """Average `gradients` in the given order, take one optimizer step, and make the result available.
 
         `examples_before` counts the examples trained on so far, for the learning rate. The schedule also
         needs the update's number of `mini_batches`, how many `extra` ones came beyond the N required, and by
         how many it fell short (`missing`) because of smaller batches. `threads=0` means `self.threads`.
+        `scheduled` has the changes of the program's `schedule` method.
 
         Raises ValueError, before changing anything, for gradients of a different model.
         """
@@ -205,7 +208,18 @@ class ModelState:
         norm = math.sqrt(self.squared_norm(mean, threads)) if needed else None
         noise = record_noise(self.rate, gradients, norm)
         sizes = [gradient.examples for gradient in gradients]
-        plan = plan_update(self.spec, self.rate, sizes, examples_before, norm, extra, missing, mini_batches)
+        plan = plan_update(
+            self.spec,
+            self.rate,
+            self.schema,
+            sizes,
+            examples_before,
+            norm,
+            extra,
+            missing,
+            mini_batches,
+            scheduled,
+        )
         self.step(mean, plan, written, threads, rescaled=rescaled)
         return UpdateResult(plan.learning_rate, sum(sizes), plan.scale, noise, bool(rescaled))
 

@@ -5,10 +5,12 @@ It needs no gradient's elements, so an aggregator can plan an update that its sh
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from backupsync.gradient_noise import NoiseSample, sample_noise
 from backupsync.spec import JobSpec, Scaling
+from backupsync.wire.messages import GroupValues
+from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate, Rates
 
@@ -25,10 +27,9 @@ class UpdatePlan:
     """The settings of one optimizer step."""
 
     learning_rate: float
-    """The optimizer step's learning rate for the parameters that are in none of the manifest's parameter
-    groups."""
-    groups: tuple[dict[str, Any], ...] = ()
-    """The learning rate, and any scheduled momentum, of each parameter group. Empty if workers take local
+    """The learning rate of the first parameter group that has a trainable tensor."""
+    groups: GroupValues = ()
+    """The learning rate, and any other scheduled values, of each parameter group. Empty if workers take local
     steps, since the outer optimizer that merges those has no schedule."""
     scale: float = 1.0
     """The factor by which the mean gradient is multiplied to clip its norm; 1 if it is not clipped."""
@@ -69,12 +70,14 @@ def record_noise(
 def plan_update(
     spec: JobSpec,
     rate: LearningRate,
+    schema: Schema,
     sizes: Sequence[int],
     examples_before: int,
     norm: float | None,
     extra: int = 0,
     missing: float = 0,
     mini_batches: int | None = None,
+    scheduled: GroupValues = (),
 ) -> UpdatePlan:
     """Return the learning rates and the clipping factor of one update, and advance the schedule past it.
 
@@ -82,13 +85,14 @@ def plan_update(
     `examples_before` counts the examples of all earlier updates. The learning rate follows the number of
     `mini_batches`, which is one per gradient by default, less the `extra` ones that arrived when the update
     already had enough. `missing` is the number of full mini-batches by which the update fell short, because
-    slower workers got smaller batches.
+    slower workers got smaller batches. `scheduled` has the changes of the program's `schedule` method.
     """
     count = mini_batches or len(sizes)
+    reported = rate.reported_group(schema)
     if spec.aggregation.steps > 1:  # the workers have applied the schedule and clipped
-        plan = UpdatePlan(Rates(rate.local()[-1]).base)
+        plan = UpdatePlan(Rates(rate.local()[-1], reported).base)
     else:
-        rates = rate.at(examples_before, count - extra)
+        rates = Rates(rate.at(examples_before, count - extra, scheduled).groups, reported)
         largest = spec.training.clip_mean_norm
         scale = 1.0 if largest is None or norm is None else min(1.0, largest / (norm + _EPSILON))
         plan = UpdatePlan(rates.base, rates.groups, scale)
