@@ -34,10 +34,22 @@ class Program(ABC):
     """Base class for a training program: a model, a dataset and a loss. BackupSync runs the loop.
 
     Name your subclass in the manifest as `spec.program.entrypoint`. Its constructor receives
-    `spec.program.args` as keyword arguments. The manifest also defines the optimizer and schedule.
+    `spec.program.args` as keyword arguments.
 
-    A subclass may define three more methods:
+    A subclass may define more methods:
 
+    - `optimizer(self, model)` returns an optimizer or a list of them, in place of `spec.training.optimizer`.
+      Only its class, arguments and parameter groups are used: the aggregator or the shards build their own,
+      and step that. The class may come from any module that they can import.
+    - `schedule(self, optimizer, step)` sets values of the parameter groups for one update, in place of
+      `spec.training.schedule`. It gets what `optimizer` returned, and a [`Step`](#step). Before each call,
+      the groups are reset to their first values, and `initial_lr` is set. Each worker calls it for each
+      gradient, and the values of the first accepted one apply. `warmup` and `scaling` then multiply the
+      rates.
+    - `before_iteration(self, model, step)` does what must happen once per update, such as moving a teacher.
+      Each worker calls it once in each iteration in which it computes, before `schedule` and `loss`. It
+      starts from the job's current parameters, buffers and program state, with the same random numbers in all
+      workers, and its writes to them count once. It runs without gradients and without autocast.
     - `evaluate(self, model) -> dict[str, float]` returns validation metrics. It runs in eval mode without
       gradients, on a copy of the model (with the averaged parameters, if the job keeps an average).
       It runs under `training.autocast` if the model has half-precision parameters, and otherwise without.

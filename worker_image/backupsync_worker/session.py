@@ -44,6 +44,7 @@ from backupsync_worker.tensors.seeding import seed_everything
 from backupsync_worker.tensors.starting_weights import load_starting_weights, warn_of_missing_weights
 from backupsync_worker.training.evaluation import Evaluator
 from backupsync_worker.training.iteration import Iteration
+from backupsync_worker.training.iteration_methods import IterationMethods
 from backupsync_worker.training.step_runner import StepRunner, outside_loop_error
 from backupsync_worker.training.worker_loop import WorkerLoop
 
@@ -266,7 +267,8 @@ class Session:
         )
         loop.optimizer = self.optimizer
         self._loop = loop
-        self._steps = StepRunner(self._spec, self._member, flat, loop, self._logged)
+        methods = IterationMethods(self.program, self.optimizer, self._spec, flat)
+        self._steps = StepRunner(self._spec, self._member, flat, loop, self._logged, methods)
         return loop
 
     def _join(self) -> None:
@@ -575,13 +577,13 @@ def log(**metrics: Any) -> None:
 
 
 def current_iteration() -> Iteration:
-    """Return the iteration and the epoch of the mini-batch that `Program.loss` or a session's loop computes.
+    """Return the iteration, epoch and progress of the mini-batch that `loss` or a session's loop computes.
 
-    Both continue after a resume. A worker may skip or repeat an iteration, so compare with `>=`, not `==`.
+    All continue after a resume. A worker may skip or repeat an iteration, so compare with `>=`, not `==`.
 
     Returns:
         The current `Iteration`. In `evaluate`, its `iteration` is the number of updates that the model has
-            had; there is no mini-batch, so `ticket` is −1 and there is no `epoch`.
+            had. There, and in `before_iteration` and `schedule`, `ticket` is −1 and there is no `epoch`.
 
     Raises:
         ProgramError: It was called anywhere else. The dataset and `collate` cannot call it, because a

@@ -338,6 +338,9 @@ def _program() -> Iterator[str]:
     yield _class_section(iteration, "Iteration")
     yield from field_table(iteration, "_Fields")
     yield from method_sections(iteration, "Iteration")
+    yield _class_section(iteration, "Step")
+    yield from field_table(iteration, "Step")
+    yield from method_sections(iteration, "Step")
     yield "## Utilities\n"
     yield from (function_section(session, name) for name in ("log", "current_iteration", "finish"))
     yield function_section(_source("backupsync_worker.tensors.device_selection"), "device")

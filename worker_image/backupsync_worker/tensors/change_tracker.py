@@ -178,7 +178,25 @@ class ChangeTracker:
         if self._absent != absent or self._registered:
             self.check_new_parameters(absent)
             self._absent = absent
-        if written := self._watched.settle():
+        self._share(self._watched.settle(), thorough=thorough)
+        self.merge()
+        if self.custom_loop:
+            if self._has_local_steps:
+                self._watched.detectors["moving"].snapshot()
+            self._post_push.snapshot(self._flat, thorough=thorough)
+
+    def share_early(self, *, is_loaded: bool) -> None:
+        """Before a mini-batch's forward pass, find what the program has changed so far, as `settle` does.
+
+        Unless the model `is_loaded`, trainable parameters are still arriving, and must not have been written.
+        """
+        self.check_new_parameters()
+        written = self._watched.find_written(("frozen", "moving") if is_loaded else ("frozen",))
+        self._share(written, thorough=self._watched.thorough)
+
+    def _share(self, written: dict[str, Tensor], *, thorough: bool) -> None:
+        """Add the `written` parameters and all other changes to what is sent with the gradient."""
+        if written:
             self._synchronize(written)
         self._update_shapes()
         if added := self._state.find_changes(self._flat.trainable, thorough=thorough):
@@ -186,11 +204,6 @@ class ChangeTracker:
             _log.info("the program changes this state, so all workers share it: %s", _abbreviate(names))
             self._update_schema({entry.name: entry for entry in added})
         self._state.write()
-        self.merge()
-        if self.custom_loop:
-            if self._has_local_steps:
-                self._watched.detectors["moving"].snapshot()
-            self._post_push.snapshot(self._flat, thorough=thorough)
 
     def frozen_is_intact(self) -> bool:
         """Whether the model's frozen parameters on GPUs are unchanged since they were loaded, by checksum."""

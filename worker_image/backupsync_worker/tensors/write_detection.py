@@ -273,15 +273,20 @@ class WatchedParameters:
         on_gpus = {slot.entry.name: tensor for slot, tensor in self._tensors[section] if not tensor.is_cpu}
         return fingerprints(on_gpus)
 
-    def settle(self) -> dict[str, Tensor]:
-        """Finish a mini-batch, and return the parameters that the program is found to have written.
+    def find_written(self, sections: Iterable[Section]) -> dict[str, Tensor]:
+        """Return the parameters of these groups that the program is found to have written so far.
 
         Each name maps to the value before the write, as it was received from the aggregator, on the CPU.
         """
         written: dict[str, Tensor] = {}
-        for section in self._loaded:
+        for section in filter(self._loaded.__contains__, sections):
             if self.thorough or section in self._unchecked or self.detectors[section].written():
                 written |= self.compare(section)
+        return written
+
+    def settle(self) -> dict[str, Tensor]:
+        """Finish a mini-batch, and return the result of `find_written` for all parameters."""
+        written = self.find_written(self._loaded)
         self._loaded.pop("moving", None)  # its memory may be reused
         self._batches += 1
         return written

@@ -4,7 +4,8 @@ A worker's first forward pass shows whether the program compiles anything, and i
 uses the parameters. Those that it was not seen to use may be read in other ways, so forward waits for them.
 The third is an `OverlapCheck`, which is repeated now and then.
 
-One guard covers all of the program's code that runs meanwhile: the dataset, collate and the forward pass.
+One guard covers all of the program's code that runs meanwhile: the dataset, collate, `before_iteration`,
+`schedule` and the forward pass.
 """
 
 import logging
@@ -124,6 +125,8 @@ class ForwardOverlap:
         """The iteration and the monotonic time at which the overlap was last planned or checked."""
         self._candidates: dict[int, list[Slot]] = {}
         """The parameters whose first use a forward pass records, by their storage's address."""
+        self._recorded_layout = b""
+        """The hash of the schema that `_candidates` refers to."""
         self._guard: FirstUseGuard | None = None
         self._used_storages: list[int | None] = []
         """The addresses of the parameters' storages, in the order in which a recorded forward pass first used
@@ -197,12 +200,13 @@ class ForwardOverlap:
         elif self._enabled and self._has_run:
             self._began = (iteration, time.monotonic())
             self._candidates = self._by_storage()
+            self._recorded_layout = self._flat.schema.hash
             self._used_storages = []
             self._guard = FirstUseGuard(self._candidates, self._used_storages.append)
 
     @contextmanager
     def guard_reading(self) -> Iterator[None]:
-        """Let the enclosed code read and collate a mini-batch while the new parameters are still arriving.
+        """Let code that cannot be interrupted, such as a dataset's, run while the parameters are arriving.
 
         Any parameter that it uses is loaded just before that use. If it raises an error, or the work on the
         mini-batch ends meanwhile, all remaining parameters are loaded.
@@ -218,6 +222,16 @@ class ForwardOverlap:
                     yield
             if not self._task.has_ended:
                 unless_continued.pop_all()
+
+    def finish_if_used(self) -> bool:
+        """Load all parameters if the program may have written one; return whether all are loaded."""
+        if (
+            self._arriving is not None
+            and self._plan is not None
+            and (self._loaded_buckets or self._plan.detector.written())
+        ):
+            self._finish_loading()
+        return self._arriving is None
 
     def guard(self, step: ExitStack) -> None:
         """Intercept torch calls in a gradient's first forward pass, to load each parameter before its use.
@@ -256,7 +270,7 @@ class ForwardOverlap:
             )
         elif self._plan is None and self._is_default and not self._task.taken:
             self._disable("the script reads its data with its own loader", "use session.batch()")
-        elif self._plan is None:
+        elif self._plan is None and self._recorded_layout == self._flat.schema.hash:
             self._plan_order()
 
     def _finish_pass(self) -> None:

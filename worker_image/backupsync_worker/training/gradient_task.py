@@ -23,6 +23,7 @@ from backupsync.wire.messages import (
     Assign,
     Commit,
     Exhausted,
+    GroupValues,
     Progress,
 )
 from backupsync.wire.schema import UNSAVED_BUFFER_PREFIX, Schema
@@ -120,6 +121,8 @@ class GradientTask:
         loads its data itself."""
         self.source: Batches | None = None
         """The reader that the mini-batch came from; None until one has been read."""
+        self.scheduled: GroupValues = ()
+        """The settings that the program's `schedule` method has changed, which are sent with the gradient."""
         self._member = member
         self._attempt = attempt
         self._injected = injected
@@ -301,6 +304,20 @@ class GradientTask:
         flat.gradient.encode = self._quantize if self._packs else None
         self._accumulation = self._create_accumulation(flat)
         self._member.enter("compute")
+
+    def before_forward(self, work: Callable[[], None]) -> None:
+        """Run `work`, which prepares the first forward pass. A lost connection only ends the task."""
+
+        def run() -> bool:
+            work()
+            return True
+
+        self._guarded(run)
+
+    def reseed(self) -> None:
+        """Seed the random generators for the current mini-batch again."""
+        assert self._accumulation is not None
+        self._accumulation.seed_for(self.ticket)
 
     def _create_accumulation(self, flat: FlatModel) -> Accumulation:
         return Accumulation(
@@ -569,6 +586,7 @@ class GradientTask:
             keyed=self.source is not None and self.source.is_keyed,
             example_size=self._example_size() or UNSET,
             own_data=not self.taken,
+            scheduled=self.scheduled,
         )
         inbox.committed(self.assign)
         self._member.commit(commit, buffers)

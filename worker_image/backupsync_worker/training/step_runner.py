@@ -45,6 +45,7 @@ from backupsync_worker.tensors.loss_scaling import free_graph
 from backupsync_worker.tensors.seeding import save_rng_state
 from backupsync_worker.training.gradient_task import GradientTask, TaskPhase
 from backupsync_worker.training.iteration import Iteration
+from backupsync_worker.training.iteration_methods import IterationMethods
 from backupsync_worker.training.loss_weights import WeightValidator, loss_and_weight
 from backupsync_worker.training.overlap_check import OverlapCheck
 from backupsync_worker.training.worker_loop import LeftEarly, WorkerLoop
@@ -61,13 +62,20 @@ class StepRunner:
     """
 
     def __init__(
-        self, spec: JobSpec, member: Membership, flat: FlatModel, loop: WorkerLoop, logged: LoggedValues
+        self,
+        spec: JobSpec,
+        member: Membership,
+        flat: FlatModel,
+        loop: WorkerLoop,
+        logged: LoggedValues,
+        methods: IterationMethods | None = None,
     ) -> None:
         assert flat.changes is not None
         self._spec = spec
         self._member = member
         self._loop = loop
         self._logged = logged
+        self._methods = methods
         self._flat = flat
         self._changes = flat.changes
         self.step: Iteration | None = None
@@ -102,16 +110,20 @@ class StepRunner:
             task = self._next_task()
         if task is None:
             return None
+        self._logged.begin_pass(first=not task.has_pushed)
+        if self._methods is not None and not task.has_pushed:
+            self._methods.run(task, self._loop.overlap)
         self._restore_random_state = save_rng_state() if task.is_short else None
         self._autocast.enter_context(self._autocast_context())
         if self._loop.overlap is not None:
             self._loop.overlap.guard(self._overlap_guard)
         self._task = task
         self._ticket_continues = False
-        self._logged.begin_pass(first=not task.has_pushed)
         names_range = self._spec.training.min_batch_size or task.is_share
         index = batch_index(task.ticket) if names_range else task.ticket
-        self.step = Iteration(task.assign.iteration, index, task.pushed, task.data_epoch)
+        self.step = Iteration(
+            task.assign.iteration, index, task.pushed, task.data_epoch, task.assign.progress
+        )
         return self.step
 
     def batch(self, dataset: Any = None) -> Any:
@@ -255,11 +267,13 @@ class StepRunner:
 
         Returns None outside of those, and while data is read.
         """
-        if self._loop.evaluated_iteration is not None:
-            return Iteration(self._loop.evaluated_iteration, ticket=-1, epoch=None)
+        if (request := self._loop.evaluating) is not None:
+            return Iteration(request.iteration, ticket=-1, epoch=None, progress=request.progress)
+        if self._methods is not None and (assign := self._methods.running_for) is not None:
+            return Iteration(assign.iteration, ticket=-1, epoch=None, progress=assign.progress)
         if self.step is None or self._task is None or self._is_reading:
             return None
-        return Iteration(*self.step, epoch=self._task.data_epoch)  # `batch` may have read a dataset since
+        return self.step._replace(epoch=self._task.data_epoch)  # `batch` may have read a dataset since
 
     def _autocast_context(self) -> AbstractContextManager[Any]:
         return autocast_context(self._spec.training.autocast, self._flat.device)

@@ -160,9 +160,8 @@ class WorkerLoop:
         loaded."""
         self._seen_iteration = 0
         """The newest iteration whose parameters the program has seen."""
-        self.evaluated_iteration: int | None = None
-        """The iteration whose parameters are being evaluated while the program's `evaluate` runs; None at
-        other times."""
+        self.evaluating: Evaluate | None = None
+        """The aggregator's request while the program's `evaluate` runs; None at other times."""
         self._finish_request: FinishRequest | None = None
         self._left_loop = False
         """Whether the program has left its loop and only waits for the job to end."""
@@ -647,12 +646,12 @@ class WorkerLoop:
         answer = Evaluated(request.iteration)
         if self._evaluator is not None and moving is not None:
             self._member.enter("evaluate")
-            self.evaluated_iteration = request.iteration
+            self.evaluating = request
             try:
                 with shared_loader_seed(), SHOWN_OUTPUT.evaluating():
                     answer = self._run_evaluation(self._evaluator, request.iteration, moving)
             finally:
-                self.evaluated_iteration = None
+                self.evaluating = None
         inbox.forget("ema")
         if answer.error is not None:
             self._member.poll()  # if a lost shard interrupted it, this raises, and the evaluation is repeated
