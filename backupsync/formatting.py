@@ -1,10 +1,6 @@
 """Formats fractions, durations, counts and ranks for messages."""
 
 from collections.abc import Collection, Iterable, Sequence
-from typing import Final
-
-FAILURE_PREFIX: Final = "the job has failed: "
-"""How the event begins that repeats the message of a job's condition Failed."""
 
 
 def percent(ratio: float) -> str:

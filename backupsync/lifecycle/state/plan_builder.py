@@ -6,7 +6,6 @@ from typing import Any, Literal, NamedTuple, Unpack, get_args
 
 from backupsync import reasons
 from backupsync.control_api import SHARD_LOST, TERMINATED, AggregatorStatus, MemberStatus
-from backupsync.formatting import FAILURE_PREFIX
 from backupsync.lifecycle import structs
 from backupsync.lifecycle.state.backoff import history_of, with_history
 from backupsync.lifecycle.state.descriptions import SAVE_AND_EXIT, explain, name_of
@@ -469,7 +468,7 @@ class PlanBuilder:
             separator = "\n" if "\n" in message else ". "  # not in the last line of a traceback
             message = f"{message.rstrip().removesuffix('.')}{separator}{self.observed.resume_advice}"
         self._finish("Failed", reason, message)
-        self.emit_event("Warning", reason, f"{FAILURE_PREFIX}{message}")
+        self.emit_event("Warning", reason, f"the job has failed: {message}")
 
     def _finish(self, phase: Literal["Succeeded", "Failed"], reason: reasons.Reason, message: str) -> None:
         if phase == "Failed":  # workers that are still joining may hang, so report their logs

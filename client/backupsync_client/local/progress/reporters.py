@@ -10,7 +10,7 @@ from typing import IO
 import msgspec
 
 from backupsync import reasons
-from backupsync.formatting import FAILURE_PREFIX, format_count
+from backupsync.formatting import format_count
 from backupsync.kube.job_status import is_aggregator_silent
 from backupsync.report.comparison import label_metrics
 from backupsync_client.display import EVERY_SECONDS, Display, LiveDisplay, PlainDisplay
@@ -117,7 +117,7 @@ class _Reporter(Display):
 
     def show_event(self, event: Event) -> None:
         """Show an event, unless it is routine, or its error was already shown or is left to the summary."""
-        if is_routine(event) or event.message.startswith(FAILURE_PREFIX):
+        if is_routine(event) or event.reason == reasons.PROGRAM_REFUSED:
             return
         shortened = self._tracebacks.shorten(event)
         if event.role == "worker" and shortened != event:
