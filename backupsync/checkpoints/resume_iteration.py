@@ -1,4 +1,4 @@
-"""The checkpoints that `checkpoint.resumeIteration` can choose, and the record that it was used.
+"""The checkpoints that a job has kept, and the record that `checkpoint.resumeIteration` has chosen one.
 
 A job that goes back abandons its later checkpoints: their names get the prefix `ABANDONED`, so that no reader
 of any version takes one for the newest checkpoint. In an object store, only the checksum file moves to the
@@ -10,8 +10,8 @@ from typing import Final, NamedTuple, Self
 
 from msgspec import Struct
 
-from backupsync.checkpoints.layout import ABANDONED, SUMS, CheckpointKey
-from backupsync.errors import BackupSyncError
+from backupsync.checkpoints.layout import ABANDONED, SUMS, CheckpointKey, checkpoint_files
+from backupsync.errors import BackupSyncError, CheckpointError
 
 RECORD_PATTERN: Final = r"backupsync-resumed-\d{8,}\.json"
 """Matches the name of the file which records that a job has gone back to the checkpoint chosen by
@@ -68,6 +68,32 @@ class CheckpointListing(NamedTuple):
         """
         return [key for key in (*self.abandoned, *self.current) if key.iteration == iteration]
 
+    def choose(self, iteration: int | None, location: object) -> CheckpointKey:
+        """Return the newest checkpoint of `iteration`, or of all if that is None.
+
+        Raises CheckpointError, which names `location` and lists the iterations that are kept there.
+        """
+        if keys := self.current if iteration is None else self.at(iteration):
+            return keys[0]
+        if not (self.current or self.abandoned):
+            raise CheckpointError(f"{location} has no checkpoint")
+        raise CheckpointError(
+            f"{location} has no checkpoint of iteration {iteration}; choose one of {self.others(iteration)}"
+        )
+
+    def folder_of(self, key: CheckpointKey) -> str:
+        """Return the name that a checkpoint's folder has on a file system."""
+        return ABANDONED + key.name if key in self.abandoned else key.name
+
+    def others(self, iteration: int | None = None) -> str:
+        """List the iterations of the checkpoints that are nearest to `iteration`, without that one."""
+        others = {key.iteration for key in (*self.current, *self.abandoned)} - {iteration}
+        nearest = sorted(others, key=lambda other: abs(other - (iteration or 0)))[:_MAX_LISTED_ITERATIONS]
+        current = {key.iteration for key in self.current}
+        return ", ".join(
+            str(other) if other in current else f"{other} (abandoned)" for other in sorted(nearest)
+        )
+
     def require(self, iteration: int, location: str) -> None:
         """Raise BackupSyncError unless a current or abandoned checkpoint has this iteration.
 
@@ -87,13 +113,14 @@ class CheckpointListing(NamedTuple):
 
         It lists the iterations of the other checkpoints that are nearest to `iteration`.
         """
-        others = {key.iteration for key in (*self.current, *self.abandoned)} - {iteration}
-        if not others:
-            return "there is no other checkpoint, so remove the field and start over"
-        nearest = sorted(others, key=lambda other: abs(other - iteration))[:_MAX_LISTED_ITERATIONS]
-        current = {key.iteration for key in self.current}
-        listed = (str(other) if other in current else f"{other} (abandoned)" for other in sorted(nearest))
-        return f"choose one of {', '.join(listed)}, or remove the field to resume from the latest checkpoint"
+        if others := self.others(iteration):
+            return f"choose one of {others}, or remove the field to resume from the latest checkpoint"
+        return "there is no other checkpoint, so remove the field and start over"
+
+
+def files_of(checkpoint: str, paths: Collection[str]) -> list[str]:
+    """Return the files of a current or an abandoned checkpoint among the `paths` of an object store."""
+    return checkpoint_files(paths, ABANDONED + checkpoint) + checkpoint_files(paths, checkpoint)
 
 
 def record_file(iteration: int) -> str:

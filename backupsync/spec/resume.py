@@ -11,6 +11,7 @@ from backupsync.spec.job import JobSpec
 
 WITH_REPLACE: Final = "start over with --replace"
 """The advice that ends an error about a refused resume: how to start the job from the beginning instead."""
+_CONTINUES: Final = "continue: true"
 
 
 class FixedSettings(Struct, frozen=True, kw_only=True):
@@ -22,6 +23,11 @@ class FixedSettings(Struct, frozen=True, kw_only=True):
     group_by_length: bool = False
     checkpoint_from: str | None = None
     """The job's `checkpoint.from`, as `describe_source` gives it. None if that is unknown."""
+
+    @property
+    def has_starting_weights(self) -> bool:
+        """Whether the job is known to have begun with given weights, other than as a branch."""
+        return bool(self.init_from or (self.checkpoint_from and _CONTINUES not in self.checkpoint_from))
 
     @classmethod
     def of(cls, spec: JobSpec, checkpoint_from: str | None = None) -> Self:
@@ -45,8 +51,11 @@ def describe_source(spec: JobSpec) -> str:
     if source is None:
         return ""
     path = source.path and (source.path.rstrip("/") or "/")
-    fields = {"job": source.job, "claim": source.claim, "path": path}
-    return "{" + ", ".join(f"{name}: {value}" for name, value in fields.items() if value) + "}"
+    fields = {"job": source.job, "claim": source.claim, "path": path, "iteration": source.iteration}
+    entries = [f"{name}: {value}" for name, value in fields.items() if value is not None]
+    if source.continue_:
+        entries.append(_CONTINUES)
+    return "{" + ", ".join(entries) + "}"
 
 
 def check_same_kind(name: str, spec: JobSpec, before: JobSpec) -> None:

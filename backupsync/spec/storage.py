@@ -28,18 +28,31 @@ DEFAULT_EVERY_ITERATIONS: Final = 100
 
 
 class WarmStartSpec(SpecModel):
-    """The checkpoint or model from which a new job warm-starts."""
+    """The checkpoint or model from which a new job starts."""
 
     job: JobName | None = None
-    """Name of a job whose last checkpoint is used.
+    """Name of the job whose checkpoint is used.
     On a cluster, that job must be in this namespace and have its checkpoints on its own claim; it may have
-    been deleted since. The new job waits while it is still training."""
+    been deleted since. The new job waits while it is still training, unless `iteration` is set and that claim
+    is ReadWriteMany."""
     claim: str | None = Field(default=None, min_length=1, max_length=253)
     """On a cluster, a PersistentVolumeClaim in this namespace that holds checkpoints or a model."""
     path: str | None = Field(default=None, min_length=1, max_length=4096)
     """A checkpoint directory, a model.safetensors file, or an object store URL. With `claim`, the path is
     inside that volume. On a cluster without `claim`, it must be absolute and on a volume of the aggregator's
     pod template."""
+    iteration: int | None = Field(default=None, ge=0)
+    """The iteration of the checkpoint to start from; by default the latest. `backupsync checkpoints` lists
+    those that a job has kept."""
+    continue_: bool | None = Field(default=None, alias="continue")
+    """Makes the job a branch, which also takes over the iteration, the optimizer, the EMA, and the position
+    in the schedule and in the data. It may change what a resumed job may, and its length includes the
+    source's iterations. It writes its own checkpoints, and leaves the source untouched."""
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether a model file cannot be the source."""
+        return bool(self.continue_) or self.iteration is not None
 
     @model_validator(mode="after")
     def _one_source(self) -> Self:
@@ -76,7 +89,7 @@ class CheckpointSpec(SpecModel):
     relative to the checkpoint volume, or absolute and on a volume of the aggregator's pod template."""
     from_: WarmStartSpec | None = Field(default=None, alias="from")
     """Warm-starts the job from an earlier job's parameters, and from its optimizer state if that is
-    compatible. The iteration count and the schedule start at 0, unlike with `resumeFrom`."""
+    compatible. The iteration count, the schedule and the data start at 0, unless `continue` is set."""
     resume_from: str | None = Field(default=None, max_length=63, pattern=r"^[a-z0-9][a-z0-9-]*$")
     """On a cluster, the UID of an earlier job to continue, which may have been deleted since. This job takes
     over its checkpoints, with the iteration, the schedule and the position in the data. It needs the same
@@ -88,10 +101,10 @@ class CheckpointSpec(SpecModel):
     Each value applies only once, so a restart or a later resume continues from the latest checkpoint. On a
     cluster it needs `resumeFrom`. `backupsync checkpoints` lists the iterations."""
     changed_data: Literal["Refuse", "Restart"] | None = None
-    """What a resumed job does if its stream has changed, or it has a stream in place of a dataset or the
-    reverse. Refuse, the default, fails the job and leaves the checkpoint as it is. Restart reads the new data
-    from its start, with the same weights, optimizer and schedule. It also begins the current epoch again if a
-    dataset has another length."""
+    """What a resumed job or a branch does if its stream has changed, or it has a stream in place of a dataset
+    or the reverse. Refuse, the default, fails the job and leaves the checkpoint as it is. Restart reads the
+    new data from its start, with the same weights, optimizer and schedule. It also begins the current epoch
+    again if a dataset has another length."""
     every_seconds: float | None = Field(default=None, gt=0)
     """Seconds between checkpoints, counted from the end of the previous one; by default 300, unless
     `everyIterations` is set. The current iteration completes first. If the aggregator fails, at most about
@@ -127,6 +140,11 @@ class CheckpointSpec(SpecModel):
     `resumeFrom`. `submit --replace` sets it to the earlier job's, and `backupsync checkpoints` lists the
     other directories. An earlier job's directory provides only its files: to continue a job, use
     `resumeFrom`."""
+
+    @property
+    def is_branch(self) -> bool:
+        """Whether the job continues another one's checkpoint, with `from.continue`."""
+        return self.from_ is not None and bool(self.from_.continue_)
 
     @field_validator("every_iterations")
     @classmethod

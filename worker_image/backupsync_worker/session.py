@@ -487,7 +487,7 @@ class Session:
             raise SystemExit(Exit.SUCCESS) from None
         if field is not None and fetched.data:
             load_starting_weights(model, fetched, field, self.notice, may_lack_frozen=is_local)
-        elif field is not None and self.custom_loop:
+        elif field is not None and self.custom_loop and not self._spec.checkpoint.is_branch:
             warn_of_missing_weights(field, self.notice)
         return local_parameter_names(model, random_paths, fetched.header) if is_local else []
 

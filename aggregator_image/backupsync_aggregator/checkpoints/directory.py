@@ -356,7 +356,7 @@ class CheckpointDirectory(Claims):
         """
         listing = self.listing()
         keys = listing.current if iteration is None else listing.at(iteration)
-        folders = [self._abandoned(key) if key in listing.abandoned else self.path / key.name for key in keys]
+        folders = [self.path / listing.folder_of(key) for key in keys]
         loaded = load_first_intact(
             spec, self.path, list(zip(keys, folders, strict=True)), on_schema=on_schema
         )

@@ -20,7 +20,6 @@ from backupsync.checkpoints.layout import (
     SCRATCH,
     SUMS,
     CheckpointKey,
-    checkpoint_files,
     claim_file,
     claimed_epochs,
     complete_checkpoints,
@@ -28,7 +27,7 @@ from backupsync.checkpoints.layout import (
     is_other_run,
 )
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
-from backupsync.checkpoints.resume_iteration import CheckpointListing
+from backupsync.checkpoints.resume_iteration import CheckpointListing, files_of
 from backupsync.checkpoints.retention import Retention
 from backupsync.errors import CheckpointError, Fenced
 from backupsync.spec import JobSpec
@@ -210,9 +209,8 @@ class CheckpointStore:
         @contextmanager
         def download(path: Path) -> Iterator[Path]:
             with self._staging() as folder:
-                for stored_folder in (ABANDONED + path.name, path.name):
-                    for name in checkpoint_files(names, stored_folder):
-                        self.store.download(name, folder / Path(name).name)
+                for name in files_of(path.name, names):
+                    self.store.download(name, folder / Path(name).name)
                 yield folder
 
         listing = CheckpointListing.of_files(names)

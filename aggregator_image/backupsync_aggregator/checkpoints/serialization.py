@@ -74,16 +74,18 @@ class StateCopy(Protocol):
 
 
 @dataclass
-class _LocalCopy:
-    """A copy of the job's state in the aggregator's own memory, for a background checkpoint write."""
+class LocalCopy:
+    """A copy of the job's state in the aggregator's own memory, from which a checkpoint is written."""
 
     schema: Schema
     contents: CheckpointContents
 
     def checkpoint(self, folder: str) -> CheckpointContents:  # noqa: ARG002
+        """Return the copy, all of which is left to write."""
         return self.contents
 
     def serve(self) -> bool:
+        """Return False, since no shard holds a copy."""
         return False
 
     def release(self) -> None:
@@ -128,7 +130,7 @@ def copy_of(state: State, wake: Callable[[], None]) -> StateCopy | None:
     writing thread calls `wake` to make the event loop send its requests to any shards.
     """
     if isinstance(state, ModelState):
-        return _LocalCopy(state.schema, CheckpointContents(describe(state), copy_tensors(tensors_of(state))))
+        return LocalCopy(state.schema, CheckpointContents(describe(state), copy_tensors(tensors_of(state))))
     return state.copy(wake)
 
 

@@ -6,7 +6,7 @@ import os
 import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 
 from backupsync import reasons
 from backupsync.checkpoints.layout import (
+    ABANDONED,
     AGGREGATOR_STATE,
     BEST,
     DOCUMENT,
@@ -28,13 +29,16 @@ from backupsync.checkpoints.layout import (
     CheckpointKey,
     checkpoint_files,
     complete_checkpoints,
+    is_checkpoint_file,
 )
 from backupsync.checkpoints.model_metadata import frozen_digests_in, iteration_in, origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore
+from backupsync.checkpoints.resume_iteration import CheckpointListing, files_of
 from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import CheckpointError
-from backupsync.file_status import exists, is_file
+from backupsync.file_status import exists, is_file, names_in
 from backupsync.spec import JobSpec
+from backupsync.spec.storage import WarmStartSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync.trace import Noticed
 from backupsync.wire.messages import WeightsHeader
@@ -92,6 +96,8 @@ class WarmStartSource:
     frozen_digests: Mapping[str, str] | None = None
     """If the file omits the model's frozen parameters, the digests of those that its weights were trained
     with."""
+    checkpoint: tuple[Mapping[str, Any], Mapping[str, torch.Tensor]] | None = None
+    """The JSON metadata and all tensors of a checkpoint; None for a model file."""
 
 
 def load_warm_start(spec: JobSpec, own_location: str | None) -> WarmStartSource | None:
@@ -106,25 +112,25 @@ def load_warm_start(spec: JobSpec, own_location: str | None) -> WarmStartSource 
     if place is None or field is None:
         return None
     if is_store_url(place):
-        source = _fetch(place, field)
+        source = _fetch(place, field, wanted)
     else:
-        source = read_source(Path(place), None if own_location is None else Path(own_location), field)
+        source = read_source(Path(place), None if own_location is None else Path(own_location), field, wanted)
     if weights:
         choice = "" if source.choice == _NO_OPTIMIZER else source.choice
         return replace(source, optimizer="", state=None, scalars=None, foreign_optimizer=False, choice=choice)
     return source
 
 
-def _fetch(address: str, field: str) -> WarmStartSource:
-    """Download and read the file at a URL, or else the newest weights under it.
+def _fetch(address: str, field: str, wanted: WarmStartSpec | None) -> WarmStartSource:
+    """Download and read the file at a URL, or else the weights under it that are `wanted`.
 
     `field` is the manifest field that gave the URL, for messages.
     """
     index = address.rpartition("/")[2] if address.endswith(INDEX) else ""
     store = ObjectStore(address.removesuffix(index), field)
     names = [] if index else store.names()
-    wanted = [index] if index else _files_to_fetch(store, names)
-    if not wanted:
+    files = [index] if index else _files_to_fetch(store, names, wanted)
+    if not files:
         raise CheckpointError(
             f"{store.label}: is not a file, and contains no checkpoint and no {MODEL}; "
             f"{_other_files(names) or 'check the address'}"
@@ -132,15 +138,20 @@ def _fetch(address: str, field: str) -> WarmStartSource:
     with tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
         place = Path(folder, "fetched")
         try:
-            for name in wanted:
-                (place / name).parent.mkdir(parents=True, exist_ok=True)
-                store.download(name, place / name)
-                for shard in shard_names(place / name) if name.endswith(INDEX) else ():
+            for name in files:
+                file = place / name.removeprefix(ABANDONED)
+                file.parent.mkdir(parents=True, exist_ok=True)
+                store.download(name, file)
+                for shard in shard_names(file) if name.endswith(INDEX) else ():
                     store.download(shard, place / shard)
-            source = read_source(place / index, None, field)
+            source = read_source(place / index, None, field, wanted)
         except CheckpointError as error:
+            if isinstance(error.__cause__, FileNotFoundError) and "/" in files[0]:
+                listing = CheckpointListing.of_files(store.names())
+                if gone := _deletion(store.address, files[0].partition("/")[0], listing):
+                    raise CheckpointError(f"{field}: {gone}") from error
             raise type(error)(str(error).replace(str(place), store.address)) from error
-    choice = _NO_OPTIMIZER if wanted == [MODEL] and complete_checkpoints(names) else source.choice
+    choice = _NO_OPTIMIZER if files == [MODEL] and complete_checkpoints(names) else source.choice
     return replace(source, path=str(source.path).replace(str(place), store.address), choice=choice)
 
 
@@ -160,12 +171,26 @@ def _newest_first(checkpoints: Iterable[CheckpointKey], model_head: bytes) -> li
     return names
 
 
-def _files_to_fetch(store: ObjectStore, names: list[str]) -> list[str]:
-    """Return which of the objects under a URL to download: the newest checkpoint, or a model file.
+def _deletion(location: Path | str, folder: str, listing: CheckpointListing) -> str:
+    """Explain that a running job has deleted the checkpoint `folder`; "" if `listing` still has that."""
+    key = CheckpointKey.of(folder.removeprefix(ABANDONED))
+    if key is None or key in listing.at(key.iteration):
+        return ""
+    return (
+        f"the checkpoint of iteration {key.iteration} was deleted while it was read, and {location} now has "
+        f"{listing.others(key.iteration) or 'none'}; choose a later one, or suspend the job that writes them"
+    )
+
+
+def _files_to_fetch(store: ObjectStore, names: list[str], wanted: WarmStartSpec | None) -> list[str]:
+    """Return which of the objects under a URL to download: a checkpoint, or a model file.
 
     The name "" stands for the URL itself, if that is a file.
     """
     if checkpoints := complete_checkpoints(names):
+        if wanted is not None and wanted.needs_checkpoint:
+            key = CheckpointListing.of_files(names).choose(wanted.iteration, store.label)
+            return files_of(key.name, names)
         newest = _newest_first(checkpoints, store.read(MODEL, HEAD_BYTES) if MODEL in names else b"")[0]
         return [MODEL] if newest == MODEL else checkpoint_files(names, newest)
     if {DOCUMENT, SUMS} <= set(names):
@@ -173,20 +198,39 @@ def _files_to_fetch(store: ObjectStore, names: list[str]) -> list[str]:
     return [name for name in ("", *_MODEL_FILES) if name in names][:1]
 
 
-def read_source(place: Path, own: Path | None, field: str = FIELD) -> WarmStartSource:
-    """Read the newest checkpoint or model file at `place` for a warm start.
+def read_source(
+    place: Path, own: Path | None, field: str = FIELD, wanted: WarmStartSpec | None = None
+) -> WarmStartSource:
+    """Read the newest checkpoint or model file at `place`, or the checkpoint that is `wanted`.
 
     Subdirectories are searched only if `place` has no checkpoint and no model file. The search skips `own`,
     this job's checkpoint directory. Raises CheckpointError if the choice is unclear or cannot be read; its
     message names `field`, the manifest field that gave `place`.
     """
     try:
-        return replace(_read_newest(place, own), field=field)
+        source = _read_chosen(place, own, wanted)
+        if wanted is not None and wanted.needs_checkpoint:
+            _require_checkpoint(source, wanted.iteration)
     except CheckpointError as error:
         raise CheckpointError(f"{field}: {error}") from error
+    return replace(source, field=field)
 
 
-def _read_newest(place: Path, own: Path | None) -> WarmStartSource:
+def _require_checkpoint(source: WarmStartSource, iteration: int | None) -> None:
+    if source.checkpoint is None:
+        raise CheckpointError(
+            f"{source.path} is a model file, but `iteration` and `continue` need a checkpoint; name the "
+            "job's checkpoint directory, or remove those fields"
+        )
+    document, _ = source.checkpoint
+    if iteration not in (None, document["iteration"]):
+        raise CheckpointError(
+            f"{source.path} is the checkpoint of iteration {document['iteration']}, not {iteration}; name "
+            "the directory that contains it, or remove `iteration`"
+        )
+
+
+def _read_chosen(place: Path, own: Path | None, wanted: WarmStartSpec | None) -> WarmStartSource:
     if is_file(place):
         return _read_model(place)
     is_checkpoint = any(exists(place / name) for name in (STATE, AGGREGATOR_STATE))
@@ -198,14 +242,23 @@ def _read_newest(place: Path, own: Path | None) -> WarmStartSource:
             f"{remedy or 'name a job that has already trained, or its checkpoint directory'}"
         )
     choice = _choice(place, candidates)
-    newest, *older = candidates
+    chosen = candidates[0]
+    run = chosen.parent
+    if wanted is not None and wanted.needs_checkpoint and not is_checkpoint:
+        listing = CheckpointListing.of_folders(names_in(run))
+        chosen = run / listing.folder_of(listing.choose(wanted.iteration, run))
+        choice = "" if choice == _NO_OPTIMIZER else choice
     try:
-        source = _read_model(newest) if is_file(newest) else _read_checkpoint(newest)
+        source = _read_model(chosen) if is_file(chosen) else _read_checkpoint(chosen)
     except (CheckpointError, DamagedCheckpoint, OSError, SafetensorError, ValueError, KeyError) as error:
-        problem = str(error) if isinstance(error, CheckpointError) else f"{newest}: {error}"
-        remedy = f"; to start from older weights, name their path, such as {older[0]}" if older else ""
+        if gone := _deletion(run, chosen.name, CheckpointListing.of_folders(names_in(run))):
+            raise CheckpointError(gone) from error
+        problem = str(error) if isinstance(error, CheckpointError) else f"{chosen}: {error}"
+        other = next((path for path in candidates if path != chosen), None)
+        remedy = f"; to start from other weights, name their path, such as {other}" if other else ""
+        what = "newest" if chosen == candidates[0] else "chosen"
         raise CheckpointError(
-            f"the newest checkpoint or model at {place} cannot be read: {problem[:2048]}{remedy}"
+            f"the {what} checkpoint or model at {place} cannot be read: {problem[:2048]}{remedy}"
         ) from error
     return replace(source, choice=choice)
 
@@ -298,8 +351,23 @@ def _read_model(file: Path) -> WarmStartSource:
     )
 
 
+@contextmanager
+def _held_open(checkpoint: Path) -> Iterator[Path]:
+    """Yield a folder with a checkpoint's files, which stay readable if a running job deletes them."""
+    with ExitStack() as stack:
+        links = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="backupsync-")))
+        for name in filter(is_checkpoint_file, names_in(checkpoint)):
+            file = stack.enter_context((checkpoint / name).open("rb"))
+            (links / name).symlink_to(f"/proc/self/fd/{file.fileno()}")
+        try:
+            yield links
+        except FileNotFoundError as error:
+            raise DamagedCheckpoint(f"{Path(error.filename or '').name}: is missing") from error
+
+
 def _read_checkpoint(folder: Path) -> WarmStartSource:
-    document, stored = read_checkpoint(folder)
+    with _held_open(folder) as held:
+        document, stored = read_checkpoint(held)
     trainable = [entry["name"] for entry in document["schema"] if f"trainable.{entry['name']}" in stored]
     tensors: dict[str, torch.Tensor] = {}
     state: dict[str, dict[str, torch.Tensor]] = {}
@@ -313,7 +381,13 @@ def _read_checkpoint(folder: Path) -> WarmStartSource:
     scalars = {trainable[int(position)]: values for position, values in document["optimizer_scalars"].items()}
     frozen_digests = frozen_digests_in(origin_metadata(document.get("progress", {})))
     return WarmStartSource(
-        folder, tensors, document["optimizer"], state, scalars, frozen_digests=frozen_digests
+        folder,
+        tensors,
+        document["optimizer"],
+        state,
+        scalars,
+        frozen_digests=frozen_digests,
+        checkpoint=(document, stored),
     )
 
 

@@ -1,6 +1,7 @@
 """Reads what an aggregator starts from: a checkpoint, an earlier aggregator's trace, or a trace to replay."""
 
 import logging
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,8 +15,10 @@ from backupsync.errors import BackupSyncError
 from backupsync.launch_config import AggregatorLaunch
 from backupsync.runtime.exit_codes import NO_CHECKPOINT
 from backupsync.spec import JobSpec
+from backupsync.spec.resume import FixedSettings, describe_source
 from backupsync.trace import Header, Noticed, read_trace
 from backupsync.trace.files import TraceError, decode
+from backupsync_aggregator.checkpoints.branch import NewRun, copy_source
 from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
 from backupsync_aggregator.checkpoints.evaluated_model import EvaluatedModelFile
 from backupsync_aggregator.checkpoints.migration import migrate_progress
@@ -48,6 +51,8 @@ def load_checkpoint(
 ) -> LoadedCheckpoint | None:
     """Load the newest checkpoint, or the one that `checkpoint.resumeIteration` has yet to go back to.
 
+    A new branch first copies its source's checkpoint.
+
     `claim` holds the checkpoint directory, and `rollback` says whether going back is still due. In a job
     without shards, `memory` is told the model's tensors, to estimate the memory needed.
 
@@ -63,12 +68,23 @@ def load_checkpoint(
                 "spec.checkpoint.path, so the training progress is lost; set that field, or start the job "
                 "again"
             )
+        if spec.checkpoint.is_branch:
+            raise BackupSyncError(
+                "spec.checkpoint.from.continue = true: a branch needs a place for its own checkpoints; set "
+                "spec.checkpoint.path"
+            )
         return None
     # With shards, the tensors are only mapped here, and the estimate waits until their nodes are known.
     on_schema = None if spec.aggregation.shard_replicas else memory.on_schema
     if rollback is not None and rollback.is_due:
         return _migrated(rollback.load(spec, on_schema), launch, spec, claim.directory)
+    warnings = []
+    is_new = not (must_resume or launch.resumed_by)
+    if spec.checkpoint.is_branch and is_new and not claim.directory.listing().current:
+        warnings = copy_source(spec, NewRun(launch.uid, fixed_settings(launch, spec, {})), claim.directory)
     loaded = claim.directory.load_newest(spec, on_schema)
+    if loaded is not None:
+        loaded = replace(loaded, warnings=tuple(warnings))
     for skipped in loaded.skipped if loaded else ():
         _log.warning("skipped a damaged checkpoint: %s", skipped)
     if loaded is None and launch.resumed_by:
@@ -78,8 +94,8 @@ def load_checkpoint(
             f"after a restart, aggregator attempt {launch.epoch} {NO_CHECKPOINT} {path}, so it stops "
             "instead of training again from iteration 0. Use the directory that the previous aggregator "
             "wrote to, or start a new job. For checkpoints that are stored elsewhere, "
-            "spec.checkpoint.resumeFrom continues the training on a cluster, and spec.checkpoint.from takes "
-            "only the weights"
+            "spec.checkpoint.resumeFrom continues the training on a cluster, and spec.checkpoint.from starts "
+            "a new job from them"
         )
     if loaded is None and launch.epoch > 1:
         _log.warning(
@@ -94,7 +110,16 @@ def _migrated(
     loaded: LoadedCheckpoint, launch: AggregatorLaunch, spec: JobSpec, directory: Checkpoints
 ) -> LoadedCheckpoint:
     progress, warnings = migrate_progress(loaded.progress, spec, earlier_header(launch), directory.head)
-    return replace(loaded, progress=progress, warnings=tuple(warnings))
+    return replace(loaded, progress=progress, warnings=(*loaded.warnings, *warnings))
+
+
+def fixed_settings(launch: AggregatorLaunch, spec: JobSpec, progress: Mapping[str, Any]) -> FixedSettings:
+    """Return the settings that the job has started with, from its checkpoint's `progress` if it has one."""
+    if settings := progress.get("settings"):
+        return msgspec.convert(settings, FixedSettings)
+    if "iteration" in progress:  # a checkpoint from before they were recorded
+        return FixedSettings.of(spec)
+    return FixedSettings.of(spec, launch.checkpoint_from or describe_source(spec))
 
 
 def _must_resume(launch: AggregatorLaunch, *, followed: bool) -> bool:

@@ -32,7 +32,7 @@ from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.spec import JobSpec, Mode, features
 from backupsync.spec.job import AUTO_SHARDS_LABEL
 from backupsync.spec.pods import value_at
-from backupsync.spec.resume import FixedSettings, check_fixed_settings, describe_source
+from backupsync.spec.resume import check_fixed_settings
 from backupsync.trace import Header, Noticed, Resumed, read_trace
 from backupsync.trace.migration import DATA_LOADING, DATA_LOADING_VERSION
 from backupsync.waiting.parameter_server import GradientWaits
@@ -81,6 +81,7 @@ from backupsync_aggregator.round.features.evaluation.evaluation_state import Sav
 from backupsync_aggregator.service.saved_state import (
     Claim,
     earlier_header,
+    fixed_settings,
     load_checkpoint,
     load_earlier_model,
     origin_from_progress,
@@ -105,15 +106,6 @@ _log = logging.getLogger(__name__)
 
 class CannotWrite(BackupSyncError):  # noqa: N818 -- what happened
     """The checkpoint directory cannot be written."""
-
-
-def _fixed_settings(launch: AggregatorLaunch, spec: JobSpec, progress: Mapping[str, Any]) -> FixedSettings:
-    """Return the settings that the job has started with, from its checkpoint's `progress` if it has one."""
-    if settings := progress.get("settings"):
-        return msgspec.convert(settings, FixedSettings)
-    if "iteration" in progress:  # a checkpoint from before they were recorded
-        return FixedSettings.of(spec)
-    return FixedSettings.of(spec, launch.checkpoint_from or describe_source(spec))
 
 
 class Service:
@@ -171,7 +163,7 @@ class Service:
         self._launch = launch
         self._spec = spec
         self._memory = memory
-        self._settings = _fixed_settings(launch, spec, progress)
+        self._settings = fixed_settings(launch, spec, progress)
         if launch.resumed_by:
             self._check_resumable(directory)
         self._desired = desired_of(launch)

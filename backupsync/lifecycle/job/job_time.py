@@ -66,9 +66,8 @@ def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
     lost = max(0, account.reached_iteration - resumed_at)
     computed = account.reached_iteration + account.computed_offset
     lost_seconds = account.running_seconds * lost / max(1, computed, lost)
-    is_resumed = account.reached_iteration or (
-        draft.spec.checkpoint.resume_from and not account.running_seconds
-    )
+    continues_other_job = draft.spec.checkpoint.resume_from or draft.spec.checkpoint.is_branch
+    is_resumed = account.reached_iteration or (continues_other_job and not account.running_seconds)
     if is_resumed:
         origin = f"the checkpoint at iteration {resumed_at:,}" if resumed_at else "the beginning"
         loss = "no iteration is lost"

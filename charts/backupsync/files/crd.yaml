@@ -2025,8 +2025,8 @@ spec:
                   from:
                     description: >-
                       Warm-starts the job from an earlier job's parameters, and from its optimizer state
-                      if that is compatible. The iteration count and the schedule start at 0, unlike with
-                      `resumeFrom`.
+                      if that is compatible. The iteration count, the schedule and the data start at 0,
+                      unless `continue` is set.
                     type: object
                     x-kubernetes-validations:
                     - rule: has(self.job) != (has(self.claim) || has(self.path))
@@ -2035,9 +2035,10 @@ spec:
                     properties:
                       job:
                         description: >-
-                          Name of a job whose last checkpoint is used. On a cluster, that job must be
-                          in this namespace and have its checkpoints on its own claim; it may have been
-                          deleted since. The new job waits while it is still training.
+                          Name of the job whose checkpoint is used. On a cluster, that job must be in
+                          this namespace and have its checkpoints on its own claim; it may have been deleted
+                          since. The new job waits while it is still training, unless `iteration` is set
+                          and that claim is ReadWriteMany.
                         type: string
                         pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                         minLength: 1
@@ -2057,6 +2058,20 @@ spec:
                         type: string
                         minLength: 1
                         maxLength: 4096
+                      iteration:
+                        description: >-
+                          The iteration of the checkpoint to start from; by default the latest. `backupsync
+                          checkpoints` lists those that a job has kept.
+                        type: integer
+                        minimum: 0
+                        format: int64
+                      continue:
+                        description: >-
+                          Makes the job a branch, which also takes over the iteration, the optimizer,
+                          the EMA, and the position in the schedule and in the data. It may change what
+                          a resumed job may, and its length includes the source's iterations. It writes
+                          its own checkpoints, and leaves the source untouched.
+                        type: boolean
                   resumeFrom:
                     description: >-
                       On a cluster, the UID of an earlier job to continue, which may have been deleted
@@ -2079,10 +2094,11 @@ spec:
                     format: int64
                   changedData:
                     description: >-
-                      What a resumed job does if its stream has changed, or it has a stream in place of
-                      a dataset or the reverse. Refuse, the default, fails the job and leaves the checkpoint
-                      as it is. Restart reads the new data from its start, with the same weights, optimizer
-                      and schedule. It also begins the current epoch again if a dataset has another length.
+                      What a resumed job or a branch does if its stream has changed, or it has a stream
+                      in place of a dataset or the reverse. Refuse, the default, fails the job and leaves
+                      the checkpoint as it is. Restart reads the new data from its start, with the same
+                      weights, optimizer and schedule. It also begins the current epoch again if a dataset
+                      has another length.
                     type: string
                     enum:
                     - Refuse

@@ -2,7 +2,8 @@
 
 A real aggregator and real workers run again, but the aggregator assigns only the mini-batches that the trace
 records as accepted. Resizes and crashes need no special handling, because lost iterations are not part of the
-final history. If the start of the trace was compacted, the replay starts from a checkpoint.
+final history. If the start of the trace was compacted, or the job is a branch, the replay starts from a
+checkpoint.
 """
 
 import json
@@ -18,7 +19,7 @@ from msgspec import Struct
 from backupsync import reasons
 from backupsync.checkpoints.layout import DOCUMENT, INITIAL, CheckpointKey
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists, is_dir
+from backupsync.file_status import exists, is_dir, names_in
 from backupsync.lifecycle.types import JobStatus
 from backupsync.report.trace_history import History, applied_in
 from backupsync.runtime.library_versions import versions
@@ -47,22 +48,30 @@ class ReplayError(BackupSyncError):
 
 
 class ReplayOrigin(Struct, frozen=True):
-    """The checkpoint from which `--replay` starts if the beginning of the trace was reduced to a summary."""
+    """The checkpoint from which `--replay` starts if the trace does not begin at iteration 0."""
 
     iteration: int
     checkpoint: Path
-    compacted: int
-    """The number of initial iterations of which the trace has only a summary, not the gradients."""
+    cause: str
+    """Why the replay cannot start earlier."""
 
 
 def find_origin(trace: Path, history: History, checkpoints: Path) -> ReplayOrigin:
-    """Find the earliest checkpoint from which to replay a trace whose beginning is only a summary.
+    """Find the earliest checkpoint from which to replay a branch, or a trace that begins with a summary.
 
     The iterations before it are removed from `history`. Raises ReplayError if there is no such checkpoint.
     """
     first = history.iterations[0].iteration
     last = history.iterations[-1].iteration
     candidates = []
+    if history.summary is not None:
+        cause = f"the trace has only a summary of the first {first} iterations"
+        limits = "spec.trace.limitMebibytes or spec.checkpoint.keep"
+    else:
+        cause = f"the job is a branch that began at iteration {first}"
+        limits = "spec.checkpoint.keep"
+        if (source := _source_checkpoint(history.header, first)) is not None:
+            candidates.append((first, 0, source))
     folders = checkpoints.iterdir() if is_dir(checkpoints) else ()
     for folder in folders:
         key = CheckpointKey.of(folder.name)
@@ -72,12 +81,26 @@ def find_origin(trace: Path, history: History, checkpoints: Path) -> ReplayOrigi
         if _digest_of(folder) == history.header.initial_digest and _has_all(history, iteration):
             history.iterations = [line for line in history.iterations if line.iteration >= iteration]
             history.gradients = [line for line in history.gradients if applied_in(line) >= iteration]
-            return ReplayOrigin(iteration, folder, first)
+            return ReplayOrigin(iteration, folder, cause)
     raise ReplayError(
-        f"{trace}: cannot be replayed: only a summary of the first {first} iterations is left, and "
-        f"{checkpoints} has no checkpoint of this run between iterations {first} and {last} to start from; "
-        "for the next run, increase spec.trace.limitMebibytes or spec.checkpoint.keep"
+        f"{trace}: cannot be replayed: {cause}, and {checkpoints} has no checkpoint of this run between "
+        f"iterations {first} and {last} to start from; for the next run, increase {limits}"
     )
+
+
+def _source_checkpoint(header: Header, iteration: int) -> Path | None:
+    """Return the checkpoint that a traced branch has continued, if its source still has it locally."""
+    source = stored_job(header.manifest).spec.checkpoint.from_
+    if source is None or source.path is None:
+        return None
+    place = Path(source.path)
+    if exists(place / DOCUMENT):
+        return place
+    folders = (
+        name for name in names_in(place) if (key := CheckpointKey.of(name)) and key.iteration == iteration
+    )
+    newest = max(folders, default=None)
+    return None if newest is None else place / newest
 
 
 def _digest_of(checkpoint: Path) -> str | None:
@@ -119,10 +142,13 @@ def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -
     _require_same(job, history.header)
     if not history.iterations:
         raise ReplayError(f"{trace}: contains no iterations to replay")
-    origin = None if history.summary is None else find_origin(trace, history, checkpoints)
+    is_whole = history.summary is None and not stored_job(history.header.manifest).spec.checkpoint.is_branch
+    origin = None if is_whole else find_origin(trace, history, checkpoints)
     _require_complete(trace, history, 0 if origin is None else origin.iteration)
     with tempfile.TemporaryDirectory(prefix="backupsync-replay-") as scratch:
-        status, replayed = _recompute(_replay_job(job, history), manifest, trace, Path(scratch), origin)
+        status, replayed = _recompute(
+            _replay_job(job, history, origin), manifest, trace, Path(scratch), origin
+        )
     if replayed is not None:
         _refuse_if_computed_differently(trace, history, replayed.ended)
     if replayed is not None and job.spec.aggregation.keeps_state:
@@ -195,7 +221,9 @@ def _recompute(
         settings = msgspec.structs.replace(prepared.settings, replay_trace=str(trace.absolute()))
         prepared = msgspec.structs.replace(prepared, settings=settings)
         if origin is not None:
-            shutil.copytree(origin.checkpoint, directory.checkpoints / origin.checkpoint.name)
+            shutil.copytree(
+                origin.checkpoint, directory.checkpoints / CheckpointKey(1, origin.iteration).name
+            )
             if exists(initial := origin.checkpoint.with_name(INITIAL)):
                 shutil.copy(initial, directory.checkpoints)
         status = start(prepared, NullObserver(), options).run()
@@ -222,8 +250,7 @@ def _print_result(
     digest = ended.parameter_digest or ""
     if origin is not None:
         console.print(
-            f"the trace has only a summary of the first {origin.compacted} iterations, so the replay "
-            f"started at iteration {origin.iteration}, from {origin.checkpoint}"
+            f"{origin.cause}, so the replay started at iteration {origin.iteration}, from {origin.checkpoint}"
         )
     if history.ended is None or history.ended.parameter_digest is None:
         console.print(
@@ -345,7 +372,9 @@ def _is_balanced(gradient: Gradient) -> bool:
     return bool(gradient.batch_size or (gradient.share and not gradient.batches))
 
 
-def _warm_start(job: BackupSyncJob, traced: BackupSyncJob) -> dict[str, Any] | None:
+def _warm_start(
+    job: BackupSyncJob, traced: BackupSyncJob, origin: ReplayOrigin | None
+) -> dict[str, Any] | None:
     """Return the `checkpoint.from` for a replay, or None if the recorded run had none.
 
     A path in the current manifest is preferred to the recorded one, because the weights may have moved.
@@ -354,11 +383,13 @@ def _warm_start(job: BackupSyncJob, traced: BackupSyncJob) -> dict[str, Any] | N
     recorded = traced.spec.checkpoint.from_
     if recorded is None:
         return None
+    if recorded.continue_ and origin is not None:  # the source may be gone
+        return {"path": str(origin.checkpoint), "continue": True}
     source = given if given is not None and given.path is not None else recorded
     return source.model_dump(mode="json", by_alias=True)
 
 
-def _replay_job(job: BackupSyncJob, history: History) -> BackupSyncJob:
+def _replay_job(job: BackupSyncJob, history: History, origin: ReplayOrigin | None) -> BackupSyncJob:
     """Return the manifest that recomputes a recorded run: a worker per recorded rank, and no backups."""
     ranks = 1 + max(gradient.rank for gradient in _accepted(history))
     document = job.model_dump(mode="json", by_alias=True)
@@ -378,7 +409,7 @@ def _replay_job(job: BackupSyncJob, history: History) -> BackupSyncJob:
     spec["aggregation"].update(workers=ranks, backupWorkers=0, choose=None)
     spec["aggregation"]["belowQuorum"]["minimum"] = 1
     spec["runPolicy"] = {"backoffLimit": 0, "afterLoopSeconds": job.spec.run_policy.after_loop_seconds}
-    spec["checkpoint"] = {"everyIterations": 2**31, "from": _warm_start(job, traced)}
+    spec["checkpoint"] = {"everyIterations": 2**31, "from": _warm_start(job, traced, origin)}
     spec["security"] = {}
     spec["stragglers"] = {}  # no replacements during a replay
     return BackupSyncJob.model_validate(document)

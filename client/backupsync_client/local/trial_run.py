@@ -12,7 +12,7 @@ from backupsync_client.local.events import NullObserver, Snapshot
 from backupsync_client.local.job_setup import RunOptions, prepare, start
 from backupsync_client.local.signals import SecondInterrupt
 from backupsync_client.local.state_directory import JobDirectory, state_root
-from backupsync_client.local.warm_start import resolve_warm_start
+from backupsync_client.local.warm_start import resolve_warm_start, without_continuing
 
 TRIAL_UPDATES: Final = 100
 
@@ -23,7 +23,9 @@ def run_trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOpt
     Its state is kept in the directory `scratch`. The job is stopped early instead of shortened, so that its
     learning rate schedule stays the same.
     """
-    job = resolve_warm_start(job, JobDirectory(state_root(None), job.metadata.name), scratch)
+    job = resolve_warm_start(
+        without_continuing(job), JobDirectory(state_root(None), job.metadata.name), scratch
+    )
     document = job.model_dump(mode="json", by_alias=True, exclude_unset=True)
     spec = document["spec"]
     spec["aggregation"] |= {"mode": "BackupSync", "choose": "Recommend"}  # measures noise in every update

@@ -7,10 +7,11 @@ from msgspec import UNSET
 
 from backupsync.checkpoints.layout import MODEL
 from backupsync.checkpoints.object_store import ObjectStore
+from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync.errors import BackupSyncError
 from backupsync.file_status import exists
 from backupsync.spec import BackupSyncJob, JobSpec
-from backupsync.spec.resume import WITH_REPLACE
+from backupsync.spec.resume import WITH_REPLACE, describe_source
 from backupsync.spec.storage import WarmStartSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local.checkpoint_ownership import check_not_taken_over
@@ -38,10 +39,17 @@ def resolve_warm_start(job: BackupSyncJob, directory: JobDirectory, *emptied: Pa
             f"{_FIELD}.job or {_FIELD}.path instead"
         )
     if source.job:
-        location = _checkpoints_of(source.job, directory)
+        location = _checkpoints_of(source.job, source.iteration, directory)
     else:
         location = _existing(f"{_FIELD}.path", source.path or "")
-    return with_warm_start(job, WarmStartSpec(path=_require_separate(_FIELD, location, job, emptied)))
+    path = _require_separate(_FIELD, location, job, emptied)
+    return with_warm_start(job, source.model_copy(update={"job": None, "path": path}))
+
+
+def without_continuing(job: BackupSyncJob) -> BackupSyncJob:
+    """Return a branch as a job that takes only its source's weights, for a run that starts at iteration 0."""
+    source = job.spec.checkpoint.from_
+    return job if source is None else with_warm_start(job, source.model_copy(update={"continue_": None}))
 
 
 def with_warm_start(
@@ -65,6 +73,7 @@ def check_same_warm_start(
     """
     earlier_field, earlier = _source_of(stopped)
     field, value = _source_of(job.spec)
+    _check_same_checkpoint(job.spec, stopped, directory.name)
     if has_checkpoints and (value is None or _names_same_source(job.spec, earlier, directory)):
         return
     try:
@@ -81,6 +90,18 @@ def check_same_warm_start(
         f"{setting} job {directory.name} started from {earlier or 'its own initial weights'}; {remedy} to "
         f"resume, or {WITH_REPLACE}"
     )
+
+
+def _check_same_checkpoint(spec: JobSpec, stopped: JobSpec, name: str) -> None:
+    source = spec.checkpoint.from_
+    earlier = stopped.checkpoint.from_
+    if source is None or earlier is None:
+        return
+    if source.iteration != earlier.iteration or spec.checkpoint.is_branch != stopped.checkpoint.is_branch:
+        raise BackupSyncError(
+            f"{_FIELD} = {describe_source(spec)}: job {name} started from {describe_source(stopped)}; "
+            f"restore that setting to resume, or {WITH_REPLACE}"
+        )
 
 
 def source_job_of(spec: JobSpec) -> str:
@@ -149,7 +170,7 @@ def _require_separate(field: str, location: str, job: BackupSyncJob, emptied: tu
     return location
 
 
-def _checkpoints_of(name: str, directory: JobDirectory) -> str:
+def _checkpoints_of(name: str, iteration: int | None, directory: JobDirectory) -> str:
     earlier = JobDirectory(directory.root, name)
     try:
         earlier.require()
@@ -158,11 +179,15 @@ def _checkpoints_of(name: str, directory: JobDirectory) -> str:
     settings = earlier.read_settings()
     location = settings.checkpoint_directory
     check_not_taken_over(location, settings.uid, f"{_FIELD}.job = {name}")
+    if iteration is not None:
+        listing = CheckpointListing.of_files(ObjectStore(location).names())
+        listing.choose(iteration, f"{_FIELD}.iteration = {iteration}: job {name}")
+        return location
     pid = earlier.lock.holder()
     if pid is not None and name != directory.name:
         raise BackupSyncError(
-            f"{_FIELD}.job = {name}: that job is still running (pid {pid}); wait for it to finish, or start "
-            f"from its latest checkpoint with {_FIELD}.path = {location}"
+            f"{_FIELD}.job = {name}: that job is still running (pid {pid}); wait for it to finish, choose "
+            f"a checkpoint with {_FIELD}.iteration, or take its latest one with {_FIELD}.path = {location}"
         )
     if not has_checkpoint(location) and not ObjectStore(location).read(MODEL, 1):
         raise BackupSyncError(f"{_FIELD}.job = {name}: that job has no checkpoint in {location}")

@@ -201,7 +201,7 @@ class WarmStartSourceRunning(WarmStartSourceMissing):
 
 
 async def check_warm_start(api: Api, context: JobContext) -> None:
-    """Check that the PVC with a job's starting weights exists, and that its job no longer runs.
+    """Check that the PVC with a job's starting weights exists, and that its job need not be awaited.
 
     Raises WarmStartSourceMissing or WarmStartSourceRunning if not, or another ApiError.
     """
@@ -214,11 +214,23 @@ async def check_warm_start(api: Api, context: JobContext) -> None:
         raise WarmStartSourceMissing(_missing_claim_message(source, warm_start.claim))
     if "deletionTimestamp" in claim["metadata"]:
         raise WarmStartSourceMissing(f": the PVC {warm_start.claim} is being deleted; choose another source")
-    if source.job not in (None, context.name) and await _is_running(api, context.namespace, str(source.job)):
-        raise WarmStartSourceRunning(
+    is_shared = "ReadWriteMany" in ((claim.get("spec") or {}).get("accessModes") or ())
+    if source.job in (None, context.name) or (source.iteration is not None and is_shared):
+        return
+    if await _is_running(api, context.namespace, str(source.job)):
+        raise WarmStartSourceRunning(_waiting_message(source, warm_start.claim))
+
+
+def _waiting_message(source: WarmStartSpec, claim: str) -> str:
+    if source.iteration is None:
+        return (
             f".job = {source.job}: that job is still running, so this job waits for its final checkpoint; "
-            f"to start from its latest checkpoint now, set `claim: {warm_start.claim}` instead"
+            f"to start from its latest checkpoint now, set `claim: {claim}` instead"
         )
+    return (
+        f".job = {source.job}: that job is still running, and its PVC {claim} is not ReadWriteMany, so this "
+        f"job waits; suspend that job before it deletes its checkpoint of iteration {source.iteration}"
+    )
 
 
 async def _is_running(api: Api, namespace: str, name: str) -> bool:

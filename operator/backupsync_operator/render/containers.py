@@ -240,7 +240,9 @@ def _manifest(context: JobContext) -> dict[str, Any]:
     if context.shards:
         spec["aggregation"]["shards"] = context.shards
     if (source := warm_start_of(job)) is not None:
-        spec["checkpoint"]["from"] = {"path": source.directory}
+        given = spec["checkpoint"]["from"]
+        choice = {name: given[name] for name in ("iteration", "continue") if name in given}
+        spec["checkpoint"]["from"] = {"path": source.directory, **choice}
     return manifest
 
 

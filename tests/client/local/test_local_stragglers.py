@@ -145,6 +145,6 @@ def test_a_replay_of_a_job_that_replaces_stragglers_only_observes() -> None:
         threads=1,
     )
     accepted = Gradient(at=0.0, iteration=0, rank=1, attempt=1, ticket=0, outcome="accepted", place=0)
-    again = _replay_job(manifest, History.read([header, accepted]))
+    again = _replay_job(manifest, History.read([header, accepted]), None)
     assert again.spec.aggregation.total == 2
     assert again.spec.stragglers.mode == "Observe"

@@ -20,7 +20,7 @@ from backupsync_client.local.debug_run import temporary_state, train
 from backupsync_client.local.outputs import Outputs
 from backupsync_client.local.state_directory import JobDirectory
 from backupsync_client.local.validation import require_training_packages
-from backupsync_client.local.warm_start import resolve_warm_start
+from backupsync_client.local.warm_start import resolve_warm_start, without_continuing
 
 
 def check_debug_options(name: str, resume: bool, timings: Mapping[str, Path | None]) -> None:
@@ -59,7 +59,7 @@ def run_debug(
 
     Raises ProgramRaised if the user's program raises an exception, and BackupSyncError for other failures.
     """
-    job = resolve_warm_start(debug_job(job), own_state)
+    job = resolve_warm_start(without_continuing(debug_job(job)), own_state)
     require_training_packages()
     require_utf8_paths(manifest)
     name = job.metadata.name
