@@ -9,8 +9,8 @@ import torch
 from safetensors.torch import load_file
 
 from backupsync.checkpoints.layout import DOCUMENT, MODEL
+from backupsync.checkpoints.safetensors_file import extract_model
 from backupsync.trace import Evaluation, Gradient
-from backupsync_client.cluster.safetensors_file import extract_model
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.seeding import seed_everything
 

@@ -1,7 +1,5 @@
 """Downloads a job's model or trace from a pod, an object store or a local directory."""
 
-import hashlib
-import json
 import shutil
 import tarfile
 import tempfile
@@ -9,28 +7,24 @@ import warnings
 from collections.abc import Callable, Collection
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from backupsync.checkpoints.extraction import extract_models
 from backupsync.checkpoints.layout import (
-    AGGREGATOR_STATE,
     AVERAGED,
     BEST,
-    DOCUMENT,
     FILE_PATTERN,
     MODEL,
     MODELS,
     PATTERN,
-    STATE,
-    SUMS,
     checkpoint_files,
     complete_checkpoints,
     is_checkpoint_file,
 )
-from backupsync.checkpoints.model_metadata import RUN_KEY, origin_metadata
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
-from backupsync.checkpoints.shard_files import is_sharded, merge_shard_files
+from backupsync.checkpoints.safetensors_file import Damaged, model_run, read_header
 from backupsync.errors import CheckpointError
-from backupsync.file_status import exists, is_file
+from backupsync.file_status import exists
 from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location, resume_uid, run_uid
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec.pods import value_at
@@ -47,7 +41,6 @@ from backupsync_client.cluster.connection import Connection, Object
 from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid, NotFound
 from backupsync_client.cluster.existing_files import require_replaceable, require_unclaimed
 from backupsync_client.cluster.pod_exec import CommandOutput
-from backupsync_client.cluster.safetensors_file import Damaged, extract_model, model_run, read_header
 from backupsync_client.cluster.types import job_of
 
 NO_BEST: Final = (
@@ -217,54 +210,14 @@ def write_model_files(folder: Path, request: ModelRequest) -> list[Path]:
 
 def _final_or_extracted(folder: Path, request: ModelRequest) -> list[str]:
     """Return the names of the requested files, after extracting them if `folder` holds a checkpoint."""
+    names = [MODEL, AVERAGED] if request.averaged else [MODEL]
     if not exists(folder / MODEL):
-        document = _whole_checkpoint(folder)
-        entries = document["schema"]
-        iteration = document.get("iteration")
-        origin = origin_metadata(document.get("progress", {}))
-        if request.run is not None:  # old checkpoints record none
-            origin[RUN_KEY] = request.run
-        extract = partial(extract_model, folder / STATE, entries, iteration=iteration, origin=origin)
-        extract(folder / MODEL, averaged=False)
-        if request.averaged:
-            extract(folder / AVERAGED, averaged=True)
+        extract_models(folder, folder, names, request.run)
     elif request.averaged and not exists(folder / AVERAGED):
         raise CheckpointError(
             "the job kept no moving average of its weights; set spec.training.emaDecay to keep one"
         )
-    return [MODEL, AVERAGED] if request.averaged else [MODEL]
-
-
-def _whole_checkpoint(folder: Path) -> dict[str, Any]:
-    """Verify a downloaded checkpoint's checksums, and return its parsed JSON metadata.
-
-    If several shards wrote the checkpoint, their files are first merged into a single file of tensors.
-    """
-    _verify(folder)
-    document: dict[str, Any] = json.loads((folder / DOCUMENT).read_bytes())
-    if not is_sharded(document):
-        return document
-    (folder / STATE).unlink(missing_ok=True)  # left in a store by an attempt that failed
-    try:
-        return merge_shard_files(folder, document, folder / STATE)
-    except ValueError as error:
-        raise Damaged(str(error)) from error
-
-
-def _verify(folder: Path) -> None:
-    lines = (folder / SUMS).read_text("ascii", "replace").splitlines() if exists(folder / SUMS) else []
-    sums = {}
-    for line in lines:
-        digest, _, path = line.partition("  ")
-        sums[Path(path).name] = digest
-    if missing := [name for name in dict.fromkeys((SUMS, *sums)) if not is_file(folder / name)]:
-        raise Damaged(f"it lacks {' and '.join(missing)}")
-    if DOCUMENT not in sums or not sums.keys() & {STATE, AGGREGATOR_STATE}:
-        raise Damaged(f"its {SUMS} is truncated")
-    for name, digest in sums.items():
-        with (folder / name).open("rb") as file:
-            if hashlib.file_digest(file, "sha256").hexdigest() != digest:
-                raise Damaged(f"its {name} does not match its SHA-256 checksum")
+    return names
 
 
 def fetch_stored(place: str, kind: str, request: ModelRequest) -> list[Path]:

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from backupsync.checkpoints.layout import CLAIMS, ClaimOwner, claim_file, highest_claim
+from backupsync.checkpoints.safetensors_file import model_run
 from backupsync.file_status import exists, is_file, names_in
 from backupsync_client.cluster.errors import Conflict
-from backupsync_client.cluster.safetensors_file import model_run
 
 DOWNLOAD_LOG: Final = ".backupsync-downloads"
 """The file in which `get-files` records the run of each download, since a script's files cannot."""

@@ -5,8 +5,8 @@ from typing import Final
 
 from backupsync.best_and_mean_metrics import Best
 from backupsync.checkpoints.layout import BEST
+from backupsync.checkpoints.safetensors_file import model_iteration
 from backupsync.formatting import format_count, join_clauses
-from backupsync_client.cluster.safetensors_file import model_iteration
 
 _REMEDY: Final = (
     "download it again after the next checkpoint, or set a lower checkpoint.everySeconds to get one sooner"

@@ -6,10 +6,10 @@ from safetensors.torch import load_file
 from simulations.simulated_sharded_job import Program, Tensors
 
 from backupsync.checkpoints.layout import STATE
+from backupsync.checkpoints.safetensors_file import extract_model, read_header
 from backupsync.checkpoints.shard_files import ELEMENT_BYTES
 from backupsync_aggregator.checkpoints.directory import read_checkpoint
 from backupsync_aggregator.checkpoints.tensor_files import DTYPES, file_digest, write_tensors
-from backupsync_client.cluster.safetensors_file import extract_model, read_header
 
 from .test_background_checkpoints import job_of, wait_for_checkpoint, written
 

@@ -12,6 +12,7 @@ from message_facts import mentions
 from safetensors.torch import load_file, save_file
 
 from backupsync.checkpoints.model_metadata import RUN, RUN_KEY
+from backupsync.checkpoints.safetensors_file import extract_model, model_iteration, model_run, read_header
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire.chunked_array import ChunkedArray
@@ -32,7 +33,6 @@ from backupsync_client.cluster.download import (
     unpack,
     write_model_files,
 )
-from backupsync_client.cluster.safetensors_file import extract_model, model_iteration, model_run, read_header
 
 SCHEMA = Schema(
     (

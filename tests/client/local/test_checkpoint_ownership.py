@@ -6,7 +6,7 @@ import shutil
 import pytest
 from message_facts import mentions
 
-from backupsync_client.cluster.safetensors_file import model_iteration, model_run
+from backupsync.checkpoints.safetensors_file import model_iteration, model_run
 from backupsync_client.local import checkpoint_ownership
 
 pytestmark = pytest.mark.usefixtures("_commands_in_this_process")

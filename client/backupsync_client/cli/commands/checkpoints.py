@@ -12,6 +12,7 @@ import typer
 
 from backupsync.checkpoints.layout import AVERAGED, BEST, CLAIMS, MODEL
 from backupsync.checkpoints.object_store import ObjectStore
+from backupsync.checkpoints.safetensors_file import model_iteration
 from backupsync.errors import BackupSyncError
 from backupsync.file_status import is_dir
 from backupsync.spec.store_urls import is_store_url, store_url_problem
@@ -22,7 +23,6 @@ from backupsync_client.cli.local_backend import LocalBackend
 from backupsync_client.cli.options import JobName, Output, OutputOption, Overwrite, ReaderImage
 from backupsync_client.cli.output import print_result
 from backupsync_client.cluster import Conflict, Run, SavedCheckpoint
-from backupsync_client.cluster.safetensors_file import model_iteration
 from backupsync_client.cluster.stored_run import stored_runs
 from backupsync_client.local.checkpoint_ownership import check_not_taken_over
 
