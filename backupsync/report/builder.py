@@ -16,6 +16,7 @@ from backupsync.report.model import (
     DataShardsReport,
     DdpReport,
     EvaluationPoint,
+    Inherited,
     LoggedPoint,
     RedistributionReport,
     Report,
@@ -149,11 +150,14 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     has_ideal_times = mode != "Async" and not has_other_sizes and (aggregation.get("localSteps") or 1) <= 1
     statistics = ideal_step_times(header, sums) if has_ideal_times else []
     ideal = [ideal_times[n - 1] for n, ideal_times in statistics]
-    examples = sums.last.examples if sums.last else 0
+    examples = sums.last.examples if sums.last else sums.inherited_examples
+    own_examples = examples - sums.inherited_examples
+    own_updates = sums.updates - sums.inherited_updates
     wall_seconds = sums.last.at - sums.start if sums.last else 0.0
-    training_seconds = (sums.seconds.mean() or 0.0) * sums.updates if sums.resumes else wall_seconds
+    training_seconds = (sums.seconds.mean() or 0.0) * own_updates if sums.resumes else wall_seconds
     decided = sum(sums.fates.values())
-    handed_out = sums.highest + 1 - sums.unfinished
+    inherited_batches = sums.inherited_batches or 0
+    handed_out = sums.highest + 1 - sums.unfinished - inherited_batches
     applied = sums.accepted - accumulator.account.missing_batches + accumulator.account.regrouped_batches
     if unreadable := accumulator.account.examples_left_out:
         applied -= unreadable / (
@@ -166,7 +170,10 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     doubts = (reasons.DATA_DIFFERS, *(_INEXACT_DATA_SHARDS if sums.data_shard_examples else ()))
     has_doubts = any(reason in accumulator.account.noticed for reason in doubts)
     has_failed_on_data = ended is not None and ended.reason == reasons.WRONG_DATA
-    knows_coverage = not (has_doubts or has_failed_on_data or accumulator.account.has_own_data)
+    knows_start = sums.inherited_batches is not None
+    knows_coverage = knows_start and not (
+        has_doubts or has_failed_on_data or accumulator.account.has_own_data
+    )
     required, backups = _initial_size(aggregation)
     final_size = sums.sizes[-1][1:] if sums.sizes else (required, backups)
     return Report(
@@ -176,6 +183,9 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         backup_workers=backups,
         resized_to=None if final_size == (required, backups) else final_size,
         iterations=sums.updates,
+        inherited=Inherited(sums.inherited_updates, sums.inherited_examples)
+        if sums.inherited_updates
+        else UNSET,
         iteration_seconds=sums.seconds.summary(),
         iteration_quantiles=sums.seconds.quantiles(_PERCENTS),
         time_breakdown=accumulator.account.breakdown(
@@ -187,7 +197,7 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         redistribution=_redistribution(sums) or UNSET,
         data_shards=_data_shards(sums) or UNSET,
         examples=examples,
-        examples_per_second=examples / training_seconds if training_seconds > 0 else 0.0,
+        examples_per_second=own_examples / training_seconds if training_seconds > 0 else 0.0,
         wall_seconds=wall_seconds,
         final=_final(sums, succeeded=ended is not None and ended.outcome == "Succeeded"),
         workers=[
@@ -196,8 +206,10 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         ],
         dropped_ratio=sums.batches.get("dropped", BatchTotals()).count / decided if decided else 0.0,
         coverage=coverage if knows_coverage else None,
-        passes=applied / batches_per_epoch if batches_per_epoch else None,
-        coverage_by_pass=coverage_by_pass if knows_coverage else [],
+        passes=(inherited_batches + applied) / batches_per_epoch
+        if batches_per_epoch and knows_start
+        else None,
+        coverage_by_pass=coverage_by_pass if knows_coverage and not sums.inherited_updates else [],
         gradients=dict(sorted(sums.fates.items(), key=lambda item: -item[1])),
         staleness=_staleness(sums) if mode == "Async" else None,
         arrivals=[] if mode == "Async" else _arrivals(sums.arrivals, [times for _, times in statistics]),

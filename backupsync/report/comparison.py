@@ -136,7 +136,8 @@ def _seconds_without_pauses(report: Report) -> float:
     if report.ddp:
         return report.ddp.seconds or report.wall_seconds
     if report.examples and report.examples_per_second:
-        return report.examples / report.examples_per_second
+        inherited = report.inherited.examples if report.inherited else 0
+        return (report.examples - inherited) / report.examples_per_second
     return report.wall_seconds
 
 

@@ -174,6 +174,15 @@ class LoggedPoint(Struct, frozen=True, kw_only=True):
     metrics: dict[str, float]
 
 
+class Inherited(Struct, frozen=True):
+    """The training that a branch has taken over from its source."""
+
+    iterations: int
+    """The iteration of the checkpoint that the branch continues."""
+    examples: int
+    """The number of examples that this checkpoint was trained on."""
+
+
 class Report(Struct, frozen=True, kw_only=True):
     """The report of one run."""
 
@@ -191,6 +200,9 @@ class Report(Struct, frozen=True, kw_only=True):
     """The number of backup workers (b), as in the manifest."""
     iterations: int
     """Number of updates, without those lost in aggregator restarts."""
+    inherited: Inherited | UnsetType = UNSET
+    """In a branch, the part of `iterations` and `examples` that its source has trained. `passes` includes
+    that too, `coverage_by_pass` is empty, and the other figures are its own. Omitted for other jobs."""
     iteration_seconds: Quantiles | None
     """Iteration time; None if there was no iteration."""
     ideal_seconds: Quantiles | None
@@ -283,6 +295,11 @@ class Report(Struct, frozen=True, kw_only=True):
     def final_backups(self) -> int:
         """The number of backup workers at the end of the run."""
         return self.resized_to[1] if self.resized_to else self.backup_workers
+
+    @property
+    def own_iterations(self) -> int:
+        """The number of updates without those that a branch has inherited."""
+        return self.iterations - (self.inherited.iterations if self.inherited else 0)
 
     @property
     def is_retired(self) -> bool:

@@ -188,6 +188,8 @@ class DecidedTickets:
         self._decided = set()
         self._unfinished = set()
         sums.highest = round(line.finished) - 1
+        if sums.inherited_updates:
+            sums.inherited_batches = None
         sums.unfinished = 0
         before = sums.batches_per_epoch or self._length
         if not before:
@@ -283,6 +285,9 @@ class Accumulator:
                     self._sums.evaluated = {}
             case Resized():
                 self._sums.sizes.append((line.iteration, line.required, line.backups))
+            case Resumed(examples=int(examples), finished=int(finished)) if self._sums.began is None:
+                self.ended = None
+                self._sums.inherit(line.iteration, examples, finished)
             case Resumed():
                 self.ended = None
                 self._sums.resumes += 1

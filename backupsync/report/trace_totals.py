@@ -87,6 +87,12 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     """When the first iteration started, in seconds on the clock of the trace's timestamps, even if a rollback
     to a checkpoint has undone that iteration. None before the first."""
     updates: int = 0
+    """The job's updates, including those that a branch has inherited."""
+    inherited_updates: int = 0
+    """The updates that the source of a branch had made. The trace has no lines of them."""
+    inherited_examples: int = 0
+    inherited_batches: int | None = 0
+    """The mini-batches that the source of a branch had finished; None once their size has changed."""
     seconds: Histogram = field(default_factory=Histogram)
     redistributed: int = 0
     """The number of iterations in which live workers computed the mini-batches of missing ones."""
@@ -178,13 +184,21 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
                 f"the trace file's summary of the iterations up to {line.iteration} cannot be read: {error}"
             ) from error
 
+    def inherit(self, updates: int, examples: int, batches: int) -> None:
+        """Begin the totals of a branch where its source has left off."""
+        self.updates = updates
+        self.inherited_updates = updates
+        self.inherited_examples = examples
+        self.inherited_batches = batches
+        self.highest = batches - 1
+
     def rewind(self, iteration: int) -> None:
         """Roll the totals back to `iteration`, after the job has resumed from a checkpoint there.
 
         The individual trace lines are no longer known, so the counts are scaled in proportion, and the
         distributions stay as they are.
         """
-        share = iteration / self.updates
+        share = (iteration - self.inherited_updates) / (self.updates - self.inherited_updates)
         self.updates = iteration
         self.loss = None
         self.said = {}
@@ -196,7 +210,8 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
             for name, count in counts.items():
                 counts[name] = round(count * share)
         self.data_shard_examples = [examples * share for examples in self.data_shard_examples]
-        self.highest = round((self.highest + 1) * share) - 1
+        first = self.inherited_batches or 0
+        self.highest = first + round((self.highest + 1 - first) * share) - 1
         self.sizes = [size for size in self.sizes if size[0] < iteration]
 
     def _histograms(self) -> list[Histogram]:

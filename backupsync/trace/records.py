@@ -451,6 +451,11 @@ class Resumed(_Line, tag="resumed", frozen=True, kw_only=True):
     """Index of the next mini-batch to be assigned."""
     pace: Pace | None = None
     """How the learning-rate schedule advances from now on, since the length of the job may have changed."""
+    examples: int | UnsetType = UNSET
+    """In a branch, the examples that the checkpoint was trained on. Its first such line thus says what the
+    source has done."""
+    finished: int | UnsetType = UNSET
+    """In a branch, the number of mini-batches that the checkpoint has left behind."""
 
 
 class Regrouped(_Line, tag="regrouped", frozen=True, kw_only=True):

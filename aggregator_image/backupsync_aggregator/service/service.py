@@ -522,6 +522,9 @@ class Service:
             next_ticket=self._round.next_ticket,
             pace=self._schedule.pace,
         )
+        if self._spec.checkpoint.is_branch:
+            finished = self._round.next_ticket - len(self._round.returned)
+            line = msgspec.structs.replace(line, examples=self._round.examples, finished=finished)
         self._recorder.open(None if self._recorder.exists else self._header(), line)
         if rollback_warning is not None:
             self._recorder.write(rollback_warning)

@@ -357,7 +357,7 @@ def _summary_cells(report: Report) -> tuple[str, ...]:
         seconds(times.p50) if times else "-",
         seconds(times.p99) if times else "-",
         f"{times.p50 / ideal.p50:.2f} ×" if times and ideal else "-",
-        percent(report.redistribution.iterations / report.iterations) if report.redistribution else "-",
+        percent(report.redistribution.iterations / report.own_iterations) if report.redistribution else "-",
         f"{report.wall_seconds:.1f} s",
         f"{report.examples_per_second:,.0f}" if report.counts_examples else "-",
         "-" if report.ddp else f"{report.dropped_ratio:.0%}",

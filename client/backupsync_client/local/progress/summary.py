@@ -122,6 +122,8 @@ def _headline(summary: RunSummary) -> Text:
     text.append(f"  after {format_count(iterations, 'iteration')}")
     if (steps := summary.job.spec.aggregation.steps) > 1:
         text.append(f" of {steps} local steps")
+    if summary.report and summary.report.inherited:
+        text.append(f", of which {count(summary.report.inherited.iterations)} are its source's")
     if summary.report and _is_trace_cut(summary):
         traced = format_count(summary.report.iterations, "iteration")
         text.append(f"\nthe trace and the report are incomplete: they end after {traced}", "yellow")
@@ -257,8 +259,8 @@ def _missing_workers(report: Report) -> Iterator[Text]:
     comparison = "" if usual_seconds is None else f" instead of {seconds(usual_seconds)}"
     yield Text(
         f"workers were missing in {count(redistribution.iterations)} of "
-        f"{format_count(report.iterations, 'iteration')}, which took {seconds(redistribution.mean_seconds)} "
-        f"on average{comparison}",
+        f"{format_count(report.own_iterations, 'iteration')}, which took "
+        f"{seconds(redistribution.mean_seconds)} on average{comparison}",
         style="yellow",
     )
 
