@@ -197,6 +197,17 @@ def test_the_state_of_a_checkpoint_is_not_taken_for_another_programs_model(local
     assert mentions(refusal(local.manifest, state), str(state), "training state", "get-model")
 
 
+def test_a_checkpoint_is_loaded_by_its_iteration_or_its_directory(local):
+    out = file_of(local).parent
+    assert output(load_model(local.manifest, out, iteration=10, averaged=True)) == evaluated(local)
+    (first,) = out.glob("checkpoint-00000000-*")
+    assert output(load_model(local.manifest, first)) != evaluated(local)
+    assert mentions(refusal(local.manifest, out, iteration=5), "iteration 5", "0, 10")
+    assert mentions(refusal(local.manifest, out), "0, 10", "`iteration`")
+    assert mentions(refusal(local.manifest, first, iteration=10), "iteration 0, not 10")
+    assert mentions(refusal(local.manifest, file_of(local), iteration=10), "not a directory")
+
+
 def test_a_directory_or_a_damaged_file_is_refused(local, tmp_path):
     assert mentions(refusal(local.manifest, tmp_path), str(tmp_path), "is not a file", "get-model")
     (tmp_path / MODEL).write_bytes(file_of(local).read_bytes()[:-1])

@@ -1,8 +1,9 @@
-"""`backupsync.load_model`, which builds a Program's model as its job did, and loads the job's model file."""
+"""`backupsync.load_model`, which builds a Program's model as its job did, and loads the job's weights."""
 
 import json
 import os
 import sys
+import tempfile
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from importlib.machinery import PathFinder
@@ -14,11 +15,20 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from backupsync.checkpoints.layout import INITIAL, MODEL, STATE
+from backupsync.checkpoints.extraction import extract_models
+from backupsync.checkpoints.layout import (
+    AVERAGED,
+    DOCUMENT,
+    INITIAL,
+    ITERATION_KEY,
+    MODEL,
+    is_checkpoint_file,
+)
 from backupsync.checkpoints.model_metadata import SEED_KEY, frozen_digests_in
+from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync.checkpoints.state_dict_keys import KeyTranslator, source_field
 from backupsync.errors import BackupSyncError, CheckpointError
-from backupsync.file_status import is_file
+from backupsync.file_status import is_dir, is_file, names_in
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.program_digests import is_user_file
 from backupsync.spec import JobSpec, ProgramSpec, load_manifest
@@ -43,9 +53,11 @@ def load_model(
     manifest: str | os.PathLike[str],
     weights: str | os.PathLike[str],
     *,
+    iteration: int | None = None,
+    averaged: bool = False,
     settings: Mapping[str, Any] | None = None,
 ) -> nn.Module:
-    """Build the model of a job's `Program` as the job did, and load one of the job's model files into it.
+    """Build the model of a job's `Program` as the job did, and load a model file or a checkpoint into it.
 
     The program is created with `program.args` and the job's seed, so random values that the file lacks
     are drawn as in the job. Its `dataset()` is not called, and your own random state is left alone.
@@ -57,7 +69,10 @@ def load_model(
 
     Args:
         manifest: The path of the job's manifest.
-        weights: The path of `model.safetensors`, `model-best.safetensors` or `model-ema.safetensors`.
+        weights: The path of `model.safetensors`, `model-best.safetensors` or `model-ema.safetensors`, or of
+            one checkpoint's directory. With `iteration`, the directory that holds the job's checkpoints.
+        iteration: The iteration of the checkpoint to load. `backupsync checkpoints` lists them.
+        averaged: Load the checkpoint's moving average of the weights (`training.emaDecay`).
         settings: Manifest fields to override, by path, such as `{"program.args.width": 64}`. Repeat what
             `--set` or the `settings` of `run` changed about the model.
 
@@ -67,12 +82,22 @@ def load_model(
     Raises:
         BackupSyncError: The manifest is invalid or names no `Program`, the file cannot be read or does not
             fit the model, or the frozen parameters differ from those that the job trained with. A file of an
-            older version has no digest of those, so they are not compared.
+            older version has no digest of those, so they are not compared. If no checkpoint has `iteration`,
+            the message lists the iterations that are kept.
         ProgramError: The program cannot be imported or created.
     """
     spec = _read_spec(Path(manifest), settings or {})
     file = Path(weights)
-    tensors, metadata = _read_file(file)
+    if is_dir(file):
+        file = _choose_checkpoint(file, iteration)
+        tensors, metadata = _read_checkpoint(file, iteration, AVERAGED if averaged else MODEL)
+    elif iteration is not None or averaged:
+        raise CheckpointError(
+            f"{weights}: is not a directory, but `iteration` and `averaged` choose among checkpoints; name "
+            "the directory of the job's checkpoints, or omit them and name a file from `backupsync get-model`"
+        )
+    else:
+        tensors, metadata = _read_file(file)
     seed = int(metadata.get(SEED_KEY, spec.training.seed))
     directory = program_directory_of(Path(manifest))
     with _fresh_imports(spec.program, directory), seeded_as_at_start(seed):
@@ -107,6 +132,39 @@ def _read_spec(manifest: Path, settings: Mapping[str, Any]) -> JobSpec:
     )
 
 
+def _choose_checkpoint(directory: Path, iteration: int | None) -> Path:
+    """Return `directory` if it is a checkpoint, and otherwise its checkpoint of `iteration`."""
+    names = names_in(directory)
+    if DOCUMENT in names:
+        return directory
+    listing = CheckpointListing.of_folders(names)
+    if iteration is not None:
+        return directory / listing.folder_of(listing.choose(iteration, directory))
+    kept = f"pass one of {listing.others()} as `iteration`, or " if listing.current else ""
+    raise CheckpointError(
+        f"{directory}: is not a file or a checkpoint; {kept}name a model file such as {MODEL}, which "
+        "`backupsync get-model` fetches"
+    )
+
+
+def _read_checkpoint(
+    folder: Path, iteration: int | None, name: str
+) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the tensors and the metadata of the model file `name`, as `get-model` makes it of `folder`."""
+    try:
+        with tempfile.TemporaryDirectory(prefix="backupsync-") as scratch:
+            extract_models(folder, Path(scratch), (name,))
+            tensors, metadata = _read_file(Path(scratch, name))
+    except (CheckpointError, OSError) as error:
+        raise CheckpointError(f"{folder}: cannot be loaded: {error}") from error
+    if iteration is not None and metadata[ITERATION_KEY] != str(iteration):
+        raise CheckpointError(
+            f"{folder}: is the checkpoint of iteration {metadata[ITERATION_KEY]}, not {iteration}; name the "
+            "directory that contains it, or omit `iteration`"
+        )
+    return tensors, metadata
+
+
 def _read_file(file: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Return the tensors and the metadata of a safetensors file. Raises CheckpointError."""
     if not is_file(file):
@@ -114,10 +172,10 @@ def _read_file(file: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
             f"{file}: is not a file; name a model file such as {MODEL}, which a job writes into "
             "spec.checkpoint.path, and which `backupsync get-model` fetches"
         )
-    if file.name == STATE:
+    if is_checkpoint_file(file.name):
         raise CheckpointError(
-            f"{file}: is the training state of a checkpoint, and not a model file; name a model file such as "
-            f"{MODEL}, which `backupsync get-model` also makes of a job's latest checkpoint"
+            f"{file}: is the training state of a checkpoint, and not a model file; name the checkpoint's "
+            f"directory, {file.parent}, or a file from `backupsync get-model`"
         )
     try:
         with safe_open(file, "pt") as opened:
@@ -254,7 +312,7 @@ def _copy(value: Tensor, place: TensorRef) -> None:
 def _load_starting_weights(model: nn.Module, spec: JobSpec, file: Path) -> None:
     """Load the weights that the job started from, if any, since they may include the frozen parameters.
 
-    They are looked for next to `file`, the trained model's file, and then at the path that `spec` names.
+    They are looked for next to `file`, the model's file or checkpoint, and then where `spec` says.
     Raises CheckpointError if they are missing.
     """
     field = source_field(spec)
@@ -270,7 +328,7 @@ def _load_starting_weights(model: nn.Module, spec: JobSpec, file: Path) -> None:
         raise CheckpointError(
             f"{file}: lacks the frozen parameters, which the job may have taken from {field}, and there is "
             f"no {' or '.join(map(str, candidates))}; copy {INITIAL} from the job's checkpoint directory "
-            "next to the model's file"
+            "next to it"
         )
     tensors, metadata = _read_file(found)
     module_versions = json.loads(metadata["backupsync"])["metadata"] if "backupsync" in metadata else "{}"

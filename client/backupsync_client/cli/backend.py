@@ -107,13 +107,22 @@ class Backend(Protocol):
         """Whether the job is still waiting to start training."""
 
     def get_model(
-        self, job: str, out: Path, *, averaged: bool, best: bool, overwrite: bool, image: str | None
+        self,
+        job: str,
+        out: Path,
+        *,
+        averaged: bool,
+        best: bool,
+        iteration: int | None,
+        overwrite: bool,
+        image: str | None,
     ) -> Sequence[Path]:
         """Write a job's model to the directory `out`, and return the files.
 
         `averaged` adds the moving average of the weights, and `best` selects the model with the best
         evaluation. `image` overrides the image of the pod that reads the checkpoint volume (cluster only).
-        Warns if the model is untrained or outdated. Only `overwrite` replaces another run's files.
+        Unless `iteration` chooses a checkpoint, this warns if the model is untrained or outdated. Only
+        `overwrite` replaces another run's files.
         """
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:

@@ -147,7 +147,15 @@ class ClusterBackend(Struct, frozen=True):
             return client.get(job).state in ("Pending", "Queued")
 
     def get_model(
-        self, job: str, out: Path, *, averaged: bool, best: bool, overwrite: bool, image: str | None
+        self,
+        job: str,
+        out: Path,
+        *,
+        averaged: bool,
+        best: bool,
+        iteration: int | None,
+        overwrite: bool,
+        image: str | None,
     ) -> Sequence[Path]:
         """Download a job's model to the directory `out`, and return the files.
 
@@ -157,8 +165,17 @@ class ClusterBackend(Struct, frozen=True):
         """
         with self.client() as client:
             files = client.get_model(
-                job, out, averaged=averaged, best=best, overwrite=overwrite, image=image, warn=print_warning
+                job,
+                out,
+                averaged=averaged,
+                best=best,
+                iteration=iteration,
+                overwrite=overwrite,
+                image=image,
+                warn=print_warning,
             )
+            if iteration is not None:
+                return files
             with suppress(ClusterError):  # only its volume may remain
                 progress = client.get(job).progress
                 if note := better_model_note(files[0], progress.best if progress else None):

@@ -298,7 +298,15 @@ class LocalBackend(Struct, frozen=True):
         return directory.lock.holder() is not None and not directory.read_status().begun
 
     def get_model(
-        self, job: str, out: Path, *, averaged: bool, best: bool, overwrite: bool, image: str | None
+        self,
+        job: str,
+        out: Path,
+        *,
+        averaged: bool,
+        best: bool,
+        iteration: int | None,
+        overwrite: bool,
+        image: str | None,
     ) -> Sequence[Path]:
         """Copy the job's model from its checkpoint directory or object store to `out`; return the files.
 
@@ -325,12 +333,19 @@ class LocalBackend(Struct, frozen=True):
         settings = directory.read_settings()
         checkpoint_ownership.check_not_taken_over(settings.checkpoint_directory, settings.uid, f"job {job}")
         request = ModelRequest(
-            out, averaged, settings.uid, overwrite, lambda text: print_warning(f"job {job}: {text}")
+            out,
+            averaged,
+            settings.uid,
+            overwrite,
+            lambda text: print_warning(f"job {job}: {text}"),
+            iteration,
         )
         files = fetch_stored(settings.checkpoint_directory, kind, request)
-        iteration = status.progress.iteration if status.progress else 0
+        if iteration is not None:
+            return files
+        reached = status.progress.iteration if status.progress else 0
         is_running = status.active and directory.lock.holder() is not None
-        if warning := outdated_model_warning(files[0], iteration, is_running=is_running):
+        if warning := outdated_model_warning(files[0], reached, is_running=is_running):
             request.warn(warning)
         if note := better_model_note(files[0], status.progress.best if status.progress else None):
             print_message(note)

@@ -1,5 +1,6 @@
 """Accesses a job's checkpoint volume through a pod, and lists or removes the runs on it."""
 
+import json
 import secrets
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from backupsync.checkpoints.layout import ABANDONED, MODEL, PATTERN
+from backupsync.checkpoints.layout import ABANDONED, DOCUMENT, MODEL, PATTERN
 from backupsync.kube import names
 from backupsync.kube.checkpoint_storage import CheckpointLocation, checkpoint_location, run_directory, run_uid
 from backupsync.kube.cluster_backend import expected_job
@@ -24,7 +25,7 @@ from backupsync_client.cluster.connection import Connection, Object, with_retrie
 from backupsync_client.cluster.errors import ClusterError, Forbidden, Invalid, NotFound, TimedOut, Unreachable
 from backupsync_client.cluster.pod_exec import CommandOutput
 from backupsync_client.cluster.pods import is_running, list_pods
-from backupsync_client.cluster.stored_run import stored_runs
+from backupsync_client.cluster.stored_run import recent_loss, stored_runs
 from backupsync_client.cluster.types import Run, job_of
 from backupsync_client.retired_jobs import RETIRED_ROLE, as_ddp_job
 
@@ -74,7 +75,7 @@ same name, but not those of the current job."""
 # job's is rejected before anything is removed.
 RUNS_SCRIPT: Final = (
     f"{FIND_RUNS}\nALL, MODEL, PATTERN, OWN = {ALL!r}, {MODEL!r}, {PATTERN!r}, {OWN_DIRECTORY!r}"
-    f"\nABANDONED = {ABANDONED!r}"
+    f"\nABANDONED, DOCUMENT = {ABANDONED!r}, {DOCUMENT!r}"
     r"""
 import json, re, shutil, sys
 root, current, *remove = sys.argv[1:]
@@ -99,6 +100,12 @@ def iteration(path):
     found = [re.fullmatch(PATTERN, name) for name in os.listdir(path)]
     keys = [(int(match[2]), int(match[1])) for match in found if match]
     return max(keys)[1] if keys else None
+def losses(folder):
+    try:
+        with open(os.path.join(folder, DOCUMENT), "rb") as file:
+            return json.load(file)["progress"]["account"]["recent"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return {}
 def checkpoints(path):
     found = []
     for name in os.listdir(path):
@@ -110,6 +117,7 @@ def checkpoints(path):
             except FileNotFoundError:
                 continue
             entry = {"iteration": int(match[1]), "written": written, "abandoned": abandoned}
+            entry["losses"] = losses(os.path.join(path, name))
             found.append(((int(match[2]), int(match[1]), name), entry))
     return [entry for _, entry in sorted(found)]
 listing = [
@@ -462,4 +470,8 @@ def _run_script(
 
 def read_runs(stdout: bytes) -> list[Run]:
     """Parse the JSON that `RUNS_SCRIPT` prints in a pod: one `Run` per job on a checkpoint volume."""
-    return msgspec.convert(msgspec.json.decode(stdout), list[Run], strict=False)
+    runs = json.loads(stdout)
+    for run in runs:
+        for checkpoint in run["checkpoints"]:
+            checkpoint["loss"] = recent_loss(checkpoint.pop("losses"), checkpoint["iteration"])
+    return msgspec.convert(runs, list[Run], strict=False)

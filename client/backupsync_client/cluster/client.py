@@ -472,6 +472,7 @@ class Client:
         averaged: bool = False,
         image: str | None = None,
         best: bool = False,
+        iteration: int | None = None,
         overwrite: bool = False,
         warn: Callable[[str], object] = warnings.warn,
     ) -> Sequence[Path]:
@@ -487,6 +488,7 @@ class Client:
             image: Any image with python3, for the temporary pod. Defaults to the aggregator's image. Required
                 if the job was deleted and only its volume remains.
             best: Download `model-best.safetensors` instead.
+            iteration: Take the model from the checkpoint of this iteration, which `checkpoints` lists.
             overwrite: Also replace a different file that is not from this job's run.
             warn: Called with a message if the model is untrained, if it is older than the job's latest
                 iteration, or if a damaged checkpoint was skipped.
@@ -496,19 +498,24 @@ class Client:
 
         Raises:
             NotFound: Neither the job nor its volume exists, or its checkpoints were not kept.
-            Invalid: The job's script saves its own model (`program.ddp`); use `get_files`.
+            Invalid: The job's script saves its own model (`program.ddp`); use `get_files`. Or both `best` and
+                `iteration` are given.
             Conflict: `out` has another run's model or checkpoints, and `overwrite` is not set.
         """
-        request = ModelRequest(out, averaged, None, overwrite, lambda text: warn(f"job {name}: {text}"))
+        if best and iteration is not None:
+            raise Invalid(f"iteration={iteration} and best=True each choose a model; pass only one of them")
+        request = ModelRequest(
+            out, averaged, None, overwrite, lambda text: warn(f"job {name}: {text}"), iteration
+        )
         if (document := find_job(self._connection, name)) is None:
             files = fetch_retained(self._connection, name, request, image, best)
             warning = outdated_model_warning(files[0], 0, is_running=False)
         else:
             files = fetch_model(self._connection, document, request, image, best)
             job = job_of(document)
-            iteration = job.progress.iteration if job.progress else 0
-            warning = outdated_model_warning(files[0], iteration, is_running=job.state == "Running")
-        if warning:
+            reached = job.progress.iteration if job.progress else 0
+            warning = outdated_model_warning(files[0], reached, is_running=job.state == "Running")
+        if warning and iteration is None:
             request.warn(warning)
         return files
 

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from backupsync.checkpoints.extraction import extract_models
 from backupsync.checkpoints.layout import (
+    ABANDONED,
     AVERAGED,
     BEST,
     FILE_PATTERN,
@@ -22,6 +23,7 @@ from backupsync.checkpoints.layout import (
     is_checkpoint_file,
 )
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
+from backupsync.checkpoints.resume_iteration import CheckpointListing, files_of
 from backupsync.checkpoints.safetensors_file import Damaged, model_run, read_header
 from backupsync.errors import CheckpointError
 from backupsync.file_status import exists
@@ -49,26 +51,42 @@ NO_BEST: Final = (
 )
 # Runs in the pod and prints the name of a model or checkpoint and a tar archive of its files, or fails with
 # one line on stderr. The name is empty if all are unusable. It opens all files before sending any, because
-# the aggregator may delete the checkpoint meanwhile.
+# the aggregator may delete the checkpoint meanwhile. A kind that ends in @N asks for iteration N.
 _NAMES: Final = f"PATTERN, MODELS, FILES = {PATTERN!r}, {(MODEL, AVERAGED)!r}, {FILE_PATTERN!r}"
 MODEL_SCRIPT: Final = (
     f"{FIND_RUNS}\n{_NAMES}; BEST, NO_BEST, OWN = {BEST!r}, {NO_BEST!r}, {OWN_DIRECTORY!r}"
+    f"\nABANDONED = {ABANDONED!r}"
     + r"""
 import re, sys, tarfile
 root, kind, *unusable = sys.argv[1:]
+kind, _, wanted = kind.partition("@")
 if kind.startswith("retained") and os.path.isdir(root):
     # Every job that used this claim has its own directory below checkpoint.path; use the newest.
     root = max(find_runs(root).values(), key=os.path.getmtime, default=root)
     if os.path.isdir(os.path.join(root, OWN)):
         sys.exit("the script of this job saved its own model; download it with `backupsync get-files`")
-def newest():
+def checkpoints(prefix=""):
     found = []
     for name in os.listdir(root):
-        match = re.fullmatch(PATTERN, name)
-        if match and name not in unusable:
+        match = re.fullmatch(prefix + PATTERN, name)
+        if match:
             iteration, epoch, again = (int(part or 0) for part in match.groups())
-            found.append(((epoch, iteration, again), os.path.join(root, name)))
-    return max(found)[1] if found else None
+            found.append(((epoch, iteration, again), name))
+    return found
+def of_wanted_iteration():
+    current = checkpoints()
+    abandoned = [entry for entry in checkpoints(ABANDONED) if all(entry > other for other in current)]
+    found = [(key, name) for key, name in current + abandoned if key[1] == int(wanted)]
+    if current and not found:
+        notes = {key[1]: " (abandoned)" for key, _ in abandoned}
+        notes.update((key[1], "") for key, _ in current)
+        kept = ", ".join(f"{iteration}{note}" for iteration, note in sorted(notes.items()))
+        sys.exit(f"{root} has no checkpoint of iteration {wanted}; choose one of {kept}")
+    return found
+def newest():
+    found = of_wanted_iteration() if wanted else checkpoints()
+    found = [(key, name) for key, name in found if name not in unusable]
+    return os.path.join(root, max(found)[1]) if found else None
 def has_final_model():
     # A job that was resumed after it had succeeded keeps its earlier model until it succeeds again.
     model = os.path.join(root, MODELS[0])
@@ -88,7 +106,7 @@ def opened():
         if BEST in unusable:
             return "", []
         return BEST, open_existing(root, [BEST]) or sys.exit(f"{root}: {NO_BEST}")
-    if kind != "newest" and has_final_model():
+    if kind != "newest" and not wanted and has_final_model():
         return MODELS[0], open_existing(root, MODELS)
     folder = newest()
     if folder is None:
@@ -137,6 +155,8 @@ class ModelRequest(NamedTuple):
     overwrite: bool = False
     """Whether to replace files that are not that run's."""
     warn: Callable[[str], object] = warnings.warn
+    iteration: int | None = None
+    """The checkpoint to take the model from, in place of the latest one and of the final model."""
 
 
 def unpack(output: CommandOutput, folder: Path) -> str:
@@ -200,7 +220,7 @@ def write_model_files(folder: Path, request: ModelRequest) -> list[Path]:
     if recorded_run not in (None, run):
         raise Damaged(f"it was replaced by the model of another run, {recorded_run}")
     if not request.overwrite:
-        require_unclaimed(request.out, run)
+        require_unclaimed(request.out, run, is_earlier_model=request.iteration is not None)
         for name in names:
             require_replaceable(request.out / name, folder / name, run)
     for name in names:
@@ -226,7 +246,7 @@ def fetch_stored(place: str, kind: str, request: ModelRequest) -> list[Path]:
     `kind` is "finished" for the final model, "newest" for the latest checkpoint's, or "best" for the one with
     the best evaluation. Raises CheckpointError or Conflict.
     """
-    download = partial(_download_from_store, ObjectStore(place), kind, request.averaged)
+    download = partial(_download_from_store, ObjectStore(place), kind, request)
     for _ in range(_ATTEMPTS - 1):
         try:
             return fetch_intact(download, request)
@@ -237,14 +257,18 @@ def fetch_stored(place: str, kind: str, request: ModelRequest) -> list[Path]:
 
 
 def _download_from_store(
-    store: ObjectStore, kind: str, averaged: bool, folder: Path, unusable: Collection[str]
+    store: ObjectStore, kind: str, request: ModelRequest, folder: Path, unusable: Collection[str]
 ) -> str:
     names = store.names()
     sources = {key.name: checkpoint_files(names, key.name) for key in complete_checkpoints(names)}
-    if kind == "best":
+    if request.iteration is not None:
+        listing = CheckpointListing.of_files(names)
+        listing.choose(request.iteration, store.address)
+        sources = {key.name: files_of(key.name, names) for key in listing.at(request.iteration)}
+    elif kind == "best":
         sources = {BEST: [BEST]} if BEST in names else {}
     elif kind == "finished" and MODEL in names:
-        sources = {MODEL: [MODEL, AVERAGED] if averaged and AVERAGED in names else [MODEL]} | sources
+        sources = {MODEL: [MODEL, AVERAGED] if request.averaged and AVERAGED in names else [MODEL]} | sources
     if not sources:
         raise CheckpointError(
             f"{store.address}: {NO_BEST if kind == 'best' else 'contains no checkpoint yet'}"
@@ -296,7 +320,7 @@ def fetch_model(
         kind = "newest"
     if place.kind == "Store":
         return fetch_stored(place.directory, kind, request)
-    command = ["python3", "-c", MODEL_SCRIPT, place.directory, kind]
+    command = model_command(place.directory, kind, request)
     with pod_with_checkpoints(connection, job, place, image) as (pod, container):
         try:
             return _fetch_from_pod(connection, (info.namespace, pod, container), command, request)
@@ -320,9 +344,15 @@ def fetch_retained(
     A temporary pod with `image` reads the volume. Raises NotFound if there is no such volume, or no `image`.
     """
     deleted_job, place, image = retained_volume(connection, name, image)
-    command = ["python3", "-c", MODEL_SCRIPT, place.directory, "retained-best" if best else "retained"]
+    command = model_command(place.directory, "retained-best" if best else "retained", request)
     with temporary_reader(connection, deleted_job, place, image) as (pod, container):
         return _fetch_from_pod(connection, (connection.namespace, pod, container), command, request)
+
+
+def model_command(directory: str, kind: str, request: ModelRequest) -> list[str]:
+    """Return the command that makes a pod send a model or checkpoint from `directory`."""
+    choice = kind if request.iteration is None else f"{kind}@{request.iteration}"
+    return ["python3", "-c", MODEL_SCRIPT, directory, choice]
 
 
 def _fetch_from_pod(

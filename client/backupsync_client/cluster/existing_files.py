@@ -28,8 +28,11 @@ def require_replaceable(existing: Path, new: Path, run: str | None) -> None:
     raise Conflict(f"{existing}: already exists, and {origin}; {_REMEDY}")
 
 
-def require_unclaimed(out: Path, run: str | None) -> None:
-    """Raise Conflict if `out` is the checkpoint directory of another run than `run`."""
+def require_unclaimed(out: Path, run: str | None, *, is_earlier_model: bool = False) -> None:
+    """Raise Conflict if `out` is the checkpoint directory of another run than `run`.
+
+    With `is_earlier_model`, that of `run` is refused too, where the file would pass for the final model.
+    """
     claim = out / CLAIMS / claim_file(highest_claim(names_in(out / CLAIMS)))
     try:
         owner = ClaimOwner.of(json.loads(claim.read_bytes())["owner"])
@@ -37,6 +40,10 @@ def require_unclaimed(out: Path, run: str | None) -> None:
         return
     if owner.run != run:
         raise Conflict(f"{out}: holds the checkpoints of another run ({owner.run}); {_REMEDY}")
+    if is_earlier_model:
+        raise Conflict(
+            f"{out}: is where the job keeps its final model, which this one would replace; {_REMEDY}"
+        )
 
 
 class DownloadLog:

@@ -1,11 +1,26 @@
 """Lists a job's checkpoints in an object store or a local directory."""
 
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC
+from typing import Final
 
-from backupsync.checkpoints.layout import ABANDONED, MODEL
+from backupsync.checkpoints.layout import ABANDONED, DOCUMENT, MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync_client.cluster.types import Run, SavedCheckpoint
+
+_LOSS_UPDATES: Final = 10
+"""Over how many updates a checkpoint's listed loss is averaged. That of one update mostly shows its
+mini-batches, whereas a long mean would hide a spike."""
+
+
+def recent_loss(recent: Mapping[str, Sequence[float]], iteration: int) -> float | None:
+    """Return the mean training loss before a checkpoint, from the `RunCounters.recent` that it stores."""
+    updates = [recent[key] for key in map(str, range(iteration - _LOSS_UPDATES, iteration)) if key in recent]
+    gradients = sum(count for _, count in updates)
+    return sum(total for total, _ in updates) / gradients if gradients else None
 
 
 def stored_runs(location: str, uid: str) -> list[Run]:
@@ -26,7 +41,13 @@ def stored_runs(location: str, uid: str) -> list[Run]:
         folders = (key.name, ABANDONED + key.name)
         times = (status.modified for name, status in files.items() if name.partition("/")[0] in folders)
         written = min(times).astimezone(UTC)
-        checkpoints.append(SavedCheckpoint(iteration=key.iteration, written=written, abandoned=is_abandoned))
+        loss = None
+        with suppress(ValueError, KeyError, TypeError):  # a damaged checkpoint is listed too
+            document = store.read(f"{folders[0]}/{DOCUMENT}") or store.read(f"{folders[1]}/{DOCUMENT}")
+            loss = recent_loss(json.loads(document)["progress"]["account"]["recent"], key.iteration)
+        checkpoints.append(
+            SavedCheckpoint(iteration=key.iteration, written=written, abandoned=is_abandoned, loss=loss)
+        )
     run = Run(
         uid=uid,
         iteration=listing.current[0].iteration if listing.current else None,

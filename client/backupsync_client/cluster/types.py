@@ -22,7 +22,7 @@ class Suspicion(CamelCase, frozen=True, kw_only=True):
 
 
 class SavedCheckpoint(CamelCase, frozen=True, kw_only=True):
-    """One of a job's saved checkpoints, to which `checkpoint.resumeIteration` can send the job back."""
+    """One of a job's saved checkpoints, which can be fetched as a model, branched, or gone back to."""
 
     iteration: int
     """The number of updates that the job had made when it saved this checkpoint."""
@@ -31,6 +31,8 @@ class SavedCheckpoint(CamelCase, frozen=True, kw_only=True):
     abandoned: bool = False
     """Whether the job has gone back to a checkpoint before this one. It then deletes this one after its next
     save."""
+    loss: float | None = None
+    """The mean training loss of the last ten updates before the checkpoint; None if it records none."""
 
 
 class Run(CamelCase, frozen=True, kw_only=True):

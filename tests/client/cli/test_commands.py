@@ -70,10 +70,13 @@ def test_a_local_jobs_checkpoints_are_listed(call, home, tmp_path):
     for name in ("checkpoint-00000100-epoch-00000001", "abandoned-checkpoint-00000200-epoch-00000001"):
         (tmp_path / "checkpoints" / name).mkdir(parents=True)
         (tmp_path / "checkpoints" / name / "SHA256SUMS").touch()
-    run, current, abandoned = call("checkpoints", "digits", "--local").stdout.splitlines()
-    assert mentions(run, "u-1", "iteration 100")
-    assert mentions(current, "iteration 100", "UTC")
-    assert mentions(abandoned, "iteration 200", "abandoned")
+    document = '{"progress": {"account": {"recent": {"99": [5.0, 2]}}}}'
+    (tmp_path / "checkpoints" / "checkpoint-00000100-epoch-00000001" / "checkpoint.json").write_text(document)
+    run, headings, current, abandoned = call("checkpoints", "digits", "--local").stdout.splitlines()
+    assert mentions(run, "job digits", "UID u-1", "no final model")
+    assert headings.split() == ["ITERATION", "LOSS", "WRITTEN"]
+    assert current.split()[:2] == ["100", "2.5"]
+    assert mentions(abandoned, "200", "UTC", "abandoned")
     refused = call("checkpoints", "digits", "--local", "--remove", "all")
     assert mentions(refused.stderr, "--remove all", "backupsync delete digits")
 

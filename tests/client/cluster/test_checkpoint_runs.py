@@ -1,5 +1,6 @@
 """The script that lists and removes runs on a checkpoint volume."""
 
+import json
 import subprocess
 import sys
 from contextlib import nullcontext
@@ -55,6 +56,14 @@ def test_a_runs_checkpoints_are_listed_and_an_abandoned_one_is_not_the_latest(cl
     (old,) = (run for run in read_runs(kept(claim).stdout) if run.uid == "old")
     listed = [(checkpoint.iteration, checkpoint.abandoned) for checkpoint in old.checkpoints]
     assert (old.iteration, listed) == (400, [(900, False), (400, False), (500, True)])
+
+
+def test_a_checkpoints_loss_is_the_mean_of_the_gradients_of_its_last_ten_updates(claim):
+    recent = {"389": [100.0, 1], "390": [1.0, 1], "399": [7.0, 3], "400": [100.0, 1]}
+    document = json.dumps({"progress": {"account": {"recent": recent}}})
+    (claim / "old" / "checkpoint-00000400-epoch-00000001" / "checkpoint.json").write_text(document)
+    (old,) = (run for run in read_runs(kept(claim).stdout) if run.uid == "old")
+    assert [checkpoint.loss for checkpoint in old.checkpoints] == [None, 2.0]
 
 
 @pytest.mark.parametrize(("remove", "left"), [(["older"], {"old", "now"}), (["all"], {"now"})])

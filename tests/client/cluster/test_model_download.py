@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 
 from backupsync.checkpoints.model_metadata import RUN, RUN_KEY
 from backupsync.checkpoints.safetensors_file import extract_model, model_iteration, model_run, read_header
-from backupsync.errors import CheckpointError
+from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.messages import TensorEntry
@@ -30,6 +30,7 @@ from backupsync_client.cluster.download import (
     ModelRequest,
     fetch_intact,
     fetch_stored,
+    model_command,
     unpack,
     write_model_files,
 )
@@ -97,6 +98,7 @@ class Output(io.BytesIO):
 
 
 def from_pod(root, kind, request):
+    kind = model_command(str(root), kind, request)[-1]
     return fetch_intact(lambda folder, unusable: unpack(Output(sent(root, kind, *unusable)), folder), request)
 
 
@@ -128,6 +130,33 @@ def test_a_checkpoint_becomes_the_model_that_the_aggregator_would_write(director
     same(files[0], state_dict(state, averaged=False))
     same(files[1], state_dict(state, averaged=True))
     assert load_file(files[0])["half"].dtype == torch.bfloat16
+
+
+@each_source
+@pytest.mark.parametrize(("iteration", "has_ema"), [(0, False), (20, True), (30, False)])
+def test_any_kept_checkpoint_is_preferred_to_the_final_model(fetch, directory, tmp_path, iteration, has_ema):
+    for saved in (0, 20, 30):
+        directory.save(saved, trained(ema=saved == 20), {})
+    directory.save_files(partial(write_models, trained(), iteration=30))
+    directory.make_newest(directory.listing().at(20)[0])
+    files = fetch(directory.path, "finished", ModelRequest(tmp_path / "out", has_ema, iteration=iteration))
+    assert [model_iteration(file) for file in files] == [iteration] * (1 + has_ema)
+    same(files[-1], state_dict(trained(), averaged=has_ema))
+
+    with pytest.raises(BackupSyncError) as raised:
+        fetch(directory.path, "finished", ModelRequest(tmp_path / "out", iteration=2))
+    assert mentions(str(raised.value), "no checkpoint of iteration 2", "0, 20, 30 (abandoned)")
+
+
+@each_source
+def test_a_chosen_checkpoint_replaces_no_final_model_and_is_replaced_by_no_other(fetch, directory, tmp_path):
+    directory.save(10, trained(), {})
+    damaged = directory.save(20, trained(), {})
+    with pytest.raises(Conflict, match="final model"):
+        fetch(directory.path, "newest", ModelRequest(directory.path, run="test", iteration=10))
+    (damaged / "state.safetensors").write_bytes(b"")
+    with pytest.raises(CheckpointError, match="no intact model"):
+        fetch(directory.path, "newest", ModelRequest(tmp_path / "out", iteration=20))
 
 
 def test_a_final_model_is_transferred_unchanged(directory, tmp_path):

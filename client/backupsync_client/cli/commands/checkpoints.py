@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -24,7 +24,10 @@ from backupsync_client.cli.options import JobName, Output, OutputOption, Overwri
 from backupsync_client.cli.output import print_result
 from backupsync_client.cluster import Conflict, Run, SavedCheckpoint
 from backupsync_client.cluster.stored_run import stored_runs
+from backupsync_client.formatting import number, size
 from backupsync_client.local.checkpoint_ownership import check_not_taken_over
+
+_TIME: Final = "%Y-%m-%d %H:%M UTC"
 
 
 @with_cluster_default
@@ -52,6 +55,14 @@ def get_model(
             "--best", help="Download the model with the best evaluation result, as model-best.safetensors."
         ),
     ] = False,
+    iteration: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=0,
+            help="Download the model in the checkpoint of this iteration; see `backupsync checkpoints`.",
+        ),
+    ] = None,
     overwrite: Overwrite = False,
     image: ReaderImage = None,
     output: OutputOption = Output.TEXT,
@@ -75,14 +86,25 @@ def get_model(
             "--ema and --best are mutually exclusive: if the job keeps a moving average of its weights, "
             "--best already downloads the averaged weights"
         )
+    if best and iteration is not None:
+        raise BackupSyncError(
+            f"--iteration {iteration} and --best each choose a model; pass only one of them"
+        )
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     store = _store_at(str(out))
     sizes = {}
-    iteration = None
     existing = set(store.names()) if store else {file.name for file in Path(out).glob("*.safetensors")}
     with tempfile.TemporaryDirectory(prefix="backupsync-") as staging:
-        fetch = partial(jobs.get_model, job, averaged=ema, best=best, overwrite=overwrite, image=image)
+        fetch = partial(
+            jobs.get_model,
+            job,
+            averaged=ema,
+            best=best,
+            iteration=iteration,
+            overwrite=overwrite,
+            image=image,
+        )
         if store is None:
             files = fetch(Path(out))
         else:
@@ -148,11 +170,11 @@ def checkpoints(
 ) -> None:
     """List a job's checkpoints, or remove those of earlier jobs.
 
-    On a cluster, successive jobs with the same name share one volume. The list has one line for each of these
-    runs, with its job's UID, and below it the iterations that checkpoint.resumeIteration can choose. Times
-    are in UTC. The volume is read through the pod of the aggregator (the parameter server) or through a
-    temporary pod, and an object store with your credentials. The job is looked up on the cluster unless you
-    pass --local.
+    On a cluster, successive jobs with the same name share one volume. The list has a table for each of these
+    runs, with the iterations that get-model --iteration, checkpoint.from.iteration and
+    checkpoint.resumeIteration can choose, and the mean training loss of the last ten updates before each. The
+    volume is read through the pod of the aggregator (the parameter server) or through a temporary pod, and an
+    object store with your credentials. The job is looked up on the cluster unless you pass --local.
     """
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -162,10 +184,13 @@ def checkpoints(
     else:
         assert isinstance(jobs, LocalBackend)
         runs = _local_runs(jobs, job, remove, image)
-    text = []
+    text: list[str] = []
     for run in runs:
-        text.append(_line(run))
-        if not run.removed:
+        if text:
+            text.append("")
+        text.append(_heading(job, run))
+        if run.checkpoints and not run.removed:
+            text.append(f"  {'ITERATION':>9}  {'LOSS':>9}  WRITTEN")
             text.extend(map(_checkpoint_line, run.checkpoints))
     print_result(CommandResult(text=text or [f"job {job}: no checkpoints yet"], data=runs), output)
 
@@ -194,24 +219,19 @@ def _local_runs(jobs: LocalBackend, job: str, remove: list[str] | None, image: s
 
 
 def _checkpoint_line(checkpoint: SavedCheckpoint) -> str:
-    written = checkpoint.written.strftime("%Y-%m-%d %H:%M UTC")
     note = "  abandoned" if checkpoint.abandoned else ""
-    return f"  {f'iteration {checkpoint.iteration}':<34}  {written}{note}"
+    return f"  {checkpoint.iteration:>9}  {number(checkpoint.loss):>9}  {checkpoint.written:{_TIME}}{note}"
 
 
-def _line(run: Run) -> str:
+def _heading(job: str, run: Run) -> str:
+    owner = f"job {job}" if run.current else "an earlier job"
     if run.script_files:
-        contents = "script's files"
+        contents = "its script's files"
     elif run.model:
-        contents = "model"
+        contents = "its final model"
     elif run.iteration is None:
         contents = "no checkpoint"
     else:
-        contents = f"iteration {run.iteration}"
-    note = ""
-    if run.removed:
-        note = "removed"
-    elif run.current:
-        note = "this job"
-    written = run.written.strftime("%Y-%m-%d %H:%M")
-    return f"{run.uid}  {written}  {run.size / 1e6:>10,.1f} MB  {contents:<18}{note}".rstrip()
+        contents = "no final model"
+    state = "removed" if run.removed else f"last written {run.written:{_TIME}}"
+    return f"{owner} (UID {run.uid}): {size(run.size)} with {contents}, {state}"
