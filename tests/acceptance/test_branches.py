@@ -2,14 +2,18 @@
 
 import math
 import shutil
+import sys
 
 import pytest
 import torch
 from message_facts import mentions
 from safetensors.torch import load_file
+from typer.testing import CliRunner
 
+from backupsync import load_model
 from backupsync.checkpoints.layout import AVERAGED, MODEL
 from backupsync.trace import Noticed, Resumed
+from backupsync_client.cli.app import app
 from backupsync_client.local.state_directory import JobDirectory
 
 from .test_shards import assert_replays
@@ -101,7 +105,39 @@ def test_a_branch_that_changes_nothing_ends_with_the_weights_of_the_main_run(mai
     ours = [(line.iteration, line.examples, line.learning_rate) for line in branch.updates()]
     assert ours == [(line.iteration, line.examples, line.learning_rate) for line in main.updates()[FORK:]]
     assert branch.lines(Noticed) == []
+    report = branch.report
+    for figure in ("iterations", "examples", "coverage", "passes", "resumes", "remarks"):
+        assert report[figure] == pytest.approx(main.report[figure]), figure
+    assert report["inherited"] == {"iterations": FORK, "examples": main.updates()[FORK - 1].examples}
+    own_examples = report["examples"] - report["inherited"]["examples"]
+    assert report["examples_per_second"] == pytest.approx(own_examples / report["wall_seconds"])
     assert_replays(branch)
+
+
+def test_the_model_of_a_checkpoint_is_that_of_a_job_that_ends_there(main, jobs, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", sys.path[:])
+    short = write(jobs("short"), iterations=FORK, schedule={"name": "CosineAnnealingLR", "T_max": LENGTH})
+    assert short.run() == 0, short.explain()
+    command = [
+        "get-model",
+        "main",
+        "--local",
+        "--state-dir",
+        str(main.state),
+        "--out",
+        str(tmp_path),
+        "--ema",
+    ]
+
+    result = CliRunner().invoke(app, [*command, "--iteration", str(FORK)])
+
+    assert (result.exit_code, result.stderr) == (0, "")
+    for name in (MODEL, AVERAGED):
+        expected = load_file(short.home.checkpoints / name)
+        torch.testing.assert_close(load_file(tmp_path / name), expected)
+        model = load_model(main.manifest, main.home.checkpoints, iteration=FORK, averaged=name == AVERAGED)
+        torch.testing.assert_close(dict(model.state_dict()), expected)
+    assert mentions(CliRunner().invoke(app, [*command, "--iteration", "7"]).stderr, "0, 6, 12, 18, 24")
 
 
 def test_a_cool_down_follows_its_own_schedule_and_resumes_without_its_source(main, jobs, tmp_path):
@@ -120,6 +156,7 @@ def test_a_cool_down_follows_its_own_schedule_and_resumes_without_its_source(mai
     )
     assert [line.iteration for line in branch.lines(Resumed)] == [FORK, 18]
     assert [line.iteration for line in branch.updates()] == list(range(FORK, 20))
+    assert [branch.report[figure] for figure in ("iterations", "resumes", "coverage")] == [20, 1, 1]
 
 
 def test_a_branch_of_a_running_job_obeys_changed_data(jobs):

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
+import yaml
 from real_jobs.local_job import jobs_of
 from real_jobs.threaded_job import ThreadedJob
 from safetensors.torch import load_file
@@ -92,6 +93,22 @@ def test_a_checkpoint_resumes_to_the_model_of_an_uninterrupted_run(name, jobs):
 
     assert [line.iteration for line in job.updates()] == [SAMPLES[name][1] + step for step in range(4)]
     assert_same_models(job, checkpoint.parent)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", SAMPLES)
+def test_a_branch_of_a_checkpoint_ends_with_the_model_of_an_uninterrupted_run(name, jobs):
+    sample = checkpoint_of(name).parent
+    job = jobs(name)
+    copy_program(job, sample)
+    manifest = yaml.safe_load(job.manifest.read_text())
+    manifest["spec"]["checkpoint"]["from"] = {"path": str(sample), "continue": True}
+    job.manifest.write_text(yaml.safe_dump(manifest))
+
+    assert job.run() == 0, job.explain()
+
+    assert [line.iteration for line in job.updates()] == [SAMPLES[name][1] + step for step in range(4)]
+    assert_same_models(job, sample)
 
 
 def test_the_checkpoint_that_a_rollback_abandoned_is_told_from_the_current_ones():
