@@ -35,6 +35,7 @@ nav:
       - Jobs:
           - advanced/start-and-resume.md
           - advanced/loss-spikes.md
+          - advanced/branches.md
           - advanced/track-experiments.md
           - repository/examples/from-a-run-to-a-result.md
           - advanced/spot-machines.md

@@ -130,7 +130,9 @@ EARLIER_JOB_TRAINS = groups.PODS.declare(
     "The job that `checkpoint.from` or `checkpoint.resumeFrom` names has not ended. This job starts no pod, "
     "and waits for that job's final checkpoint.",
     remedy="Wait. To start from its latest weights right away, name its PVC in `checkpoint.from.claim` "
-    "instead. With `resumeFrom`, delete the earlier job if it is suspended, as it could write again.",
+    "instead. With `iteration`, a job whose PVC is ReadWriteMany is not awaited; suspend any other before it "
+    "deletes that checkpoint. With `resumeFrom`, delete the earlier job if it is suspended, as it could "
+    "write again.",
 )
 NAME_TAKEN = groups.PODS.declare(
     "NameTaken",
