@@ -182,6 +182,8 @@ class CombinedOptimizer:
     def __init__(self, groups: ParameterGroups, parts: Sequence[_Part]) -> None:
         self.param_groups = groups
         self.state = _States(parts)
+        self.optimizers = [part.optimizer for part in parts]
+        """The optimizers that have a tensor."""
         self._parts = parts
 
     def step(self) -> None:

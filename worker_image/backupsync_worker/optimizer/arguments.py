@@ -26,6 +26,12 @@ def record_arguments() -> None:
     Patch.OPTIMIZER_ARGUMENTS.replace(Optimizer, "__new__", staticmethod(create))
 
 
+def given_values(optimizer: Optimizer) -> list[Any]:
+    """Return all that its constructor was given."""
+    positional, keywords = _calls.get(optimizer, ((), {}))
+    return [*positional, *keywords.values()]
+
+
 def arguments_of(optimizer: Optimizer) -> dict[str, Any] | None:
     """Return the constructor's arguments by name, without the first one, which has the parameters.
 

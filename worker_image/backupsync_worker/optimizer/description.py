@@ -16,7 +16,7 @@ from backupsync.optim.optimizer import IMPLEMENTATION, optimizer_classes
 from backupsync.optim.plain_values import NotPlainError, to_plain
 from backupsync.spec.suggestions import kept_by_ddp_mode
 from backupsync.wire.optimizer_description import DescribedGroup, DescribedOptimizer, OptimizerDescription
-from backupsync_worker.optimizer.arguments import arguments_of
+from backupsync_worker.optimizer.arguments import arguments_of, given_values
 from backupsync_worker.tensors.model_layout import tensor_refs
 
 MEMBERS: Final = ("params", "param_names")
@@ -49,6 +49,7 @@ def describe(optimizers: Sequence[Optimizer], names: Mapping[Tensor, str]) -> Op
     seen: set[Tensor] = set()
     for index, optimizer in enumerate(optimizers):
         _check_step(optimizer)
+        _check_needs(optimizer)
         module, name = _import_path(optimizer)
         described.append(DescribedOptimizer(module, name, _arguments(optimizer)))
         for number, group in enumerate(optimizer.param_groups):
@@ -89,17 +90,22 @@ def _is_torchs(optimizer: Optimizer) -> bool:
     return optimizer_classes().get(type(optimizer).__name__) is type(optimizer)
 
 
-def _arguments(optimizer: Optimizer) -> dict[str, Any]:
-    arguments = arguments_of(optimizer)
-    for value in (*(arguments or {}).values(), *vars(optimizer).values()):
-        if isinstance(value, nn.Module):
+def _check_needs(optimizer: Optimizer) -> None:
+    """Refuse an optimizer that was given, or that keeps, an object that exists only in the worker."""
+    for value in (*given_values(optimizer), *vars(optimizer).values()):
+        is_module = isinstance(value, nn.Module) and not isinstance(value, nn.ParameterList)
+        if is_module and list(value.parameters()):
             raise refusal(optimizer, f"needs the model, {_ONLY_GRADIENTS}", USE_ANOTHER)
         if distributed.is_available() and isinstance(value, distributed.ProcessGroup):
             raise refusal(optimizer, f"needs a process group, {_ONLY_GRADIENTS}", USE_ANOTHER)
         if isinstance(value, Optimizer):
-            fact = f"wraps a {type(value).__name__}, so its constructor's arguments are not plain data"
+            fact = f"wraps another optimizer, {type(value).__name__}, which the job could not rebuild or save"
             remedy = "return the inner optimizer, or a list of them, or write the wrapper as a subclass of it"
             raise refusal(optimizer, fact, remedy)
+
+
+def _arguments(optimizer: Optimizer) -> dict[str, Any]:
+    arguments = arguments_of(optimizer)
     if arguments is None:
         fact = "the arguments of its constructor are unknown"
         remedy = "construct it in optimizer(), with the parameters first and the other arguments by name"

@@ -2,7 +2,7 @@
 
 import copy
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from msgspec import structs
@@ -40,6 +40,8 @@ class ProgramOptimizer:
             couples_tensors(optimizer, _only(description, index))
             for index, optimizer in enumerate(self.optimizers)
         ]
+        if not any(couplings):
+            description = _in_order_of(description, names.values())
         self.description = structs.replace(
             description, couples_tensors=any(couplings), has_schedule=has_schedule
         )
@@ -60,8 +62,10 @@ class ProgramOptimizer:
             self._check_unscheduled()
         for optimizer in self.optimizers:
             optimizer.state.clear()  # Adagrad, for one, allocates it in its constructor
+        self._scheduled = self._copies()
+        """The groups as they were after the latest `schedule`."""
         self.reset()
-        self._rates = self._current_rates()
+        self._scheduled = self._copies()
 
     @property
     def groups(self) -> list[dict[str, Any]]:
@@ -70,7 +74,8 @@ class ProgramOptimizer:
 
     def reset(self) -> None:
         """Give each group its first values again, and its first rate as `initial_lr`."""
-        for group, values, keys in zip(self._same_groups(), self._initial, self._mutable_keys, strict=True):
+        self.check_untouched()
+        for group, values, keys in zip(self.groups, self._initial, self._mutable_keys, strict=True):
             group.clear()
             group.update(values)
             for key in keys:
@@ -81,20 +86,19 @@ class ProgramOptimizer:
         groups = self._same_groups()
         changes = tuple(dict(self._changes_of(index, group)) for index, group in enumerate(groups))
         self._check_lr_scale()
-        self._rates = self._current_rates()
+        self._scheduled = self._copies()
         return changes
 
     def check_untouched(self) -> None:
-        """Raise ProgramError if other code than `schedule` has changed a rate, or added parameters."""
-        self._same_groups()
-        if self._current_rates() != self._rates:
+        """Raise ProgramError if other code than `schedule` has changed a group."""
+        if self._same_groups() != self._scheduled:
             raise ProgramError(
-                "the program changes a learning rate of its optimizer outside schedule(), which has no "
-                f"effect; {USE_SCHEDULE}"
+                "the program changes a group of its optimizer outside schedule(), which has no effect; "
+                f"{USE_SCHEDULE}"
             )
 
-    def _current_rates(self) -> list[float]:
-        return [float(group.get("lr") or 0) for group in self.groups]
+    def _copies(self) -> list[dict[str, Any]]:
+        return [dict(group) for group in self.groups]
 
     def _same_groups(self) -> list[dict[str, Any]]:
         groups = self.groups
@@ -134,9 +138,11 @@ class ProgramOptimizer:
                 raise refusal(
                     optimizer,
                     "its groups have an lr_scale, which nothing applies",
-                    'in optimizer(), set group["lr"] *= group.pop("lr_scale", 1) for each group',
+                    'in optimizer(), set group["lr"] *= group.pop("lr_scale", 1) for each group, or remove the '
+                    "key if the rates include it",
                 )
-        self._is_scale_applied = any(self._current_rates())  # a warm-up may start from 0
+        rates = [group.get("lr") for group in self.groups if "lr_scale" in group]
+        self._is_scale_applied = not rates or any(rates)  # a warm-up may start from 0, which shows no scale
 
 
 def optimizers_in(returned: Any) -> list[Optimizer]:
@@ -173,6 +179,16 @@ def _is_scheduler(value: object) -> bool:
 def _only(description: OptimizerDescription, index: int) -> OptimizerDescription:
     groups = [structs.replace(group, optimizer=0) for group in description.groups if group.optimizer == index]
     return OptimizerDescription((description.optimizers[index],), tuple(groups))
+
+
+def _in_order_of(description: OptimizerDescription, names: Iterable[str]) -> OptimizerDescription:
+    """Sort each group, because one that was made from a set has another order in each worker."""
+    positions = {name: position for position, name in enumerate(names)}
+    groups = [
+        structs.replace(group, parameters=tuple(sorted(group.parameters, key=positions.__getitem__)))
+        for group in description.groups
+    ]
+    return structs.replace(description, groups=tuple(groups))
 
 
 def _initial_values(group: dict[str, Any]) -> dict[str, Any]:

@@ -7,8 +7,10 @@ import copy
 import functools
 import random
 import warnings
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
+from operator import itemgetter
 from typing import Any, Final
 
 import numpy as np
@@ -42,6 +44,11 @@ _STEPS_BEFORE_RESUME: Final = 2
 _LEAST_RATE: Final = 1e-2
 """A lower rate is raised to this. A warm-up may start from 0, which would hide every difference."""
 _SUBCLASS: Final = "do that in a subclass, with the values as arguments of its constructor"
+_KEEP_STATE: Final = (
+    "keep it in self.state[parameter] or in the groups, as tensors, plain data or lists of those"
+)
+_NO_STATE: Final = (*MEMBERS, "lr")
+_OF_EVERY_OPTIMIZER: Final = ("defaults", "param_groups", "state")
 _HOOKS: Final = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 
 Gradients = Sequence[Tensor | None]
@@ -106,7 +113,7 @@ def _check_unchanged(optimizer: Optimizer, description: OptimizerDescription) ->
         raise refusal(optimizer, "has a hook on its step, which the aggregator would not call", _SUBCLASS)
     for name, value in vars(optimizer).items():
         is_replaced_method = hasattr(type(optimizer), name) and name not in vars(new)
-        is_setting = name in vars(new) and name not in ("defaults", "param_groups", "state")
+        is_setting = name in vars(new) and name not in _OF_EVERY_OPTIMIZER
         if is_replaced_method or (is_setting and _differ(value, vars(new)[name])):
             fact = f"its attribute {name!r} was set after its construction, which the aggregator would miss"
             raise refusal(optimizer, fact, _SUBCLASS)
@@ -137,6 +144,8 @@ class _Trial:
         """`side` limits each dimension of the tensors."""
         self._optimizer = optimizer
         self._description = description
+        self._changing: list[str] = []
+        """The optimizer's own attributes that its steps change."""
         self._generator = torch.Generator().manual_seed(0)
         self._start = [self._miniature(tensor, side) for tensor in _tensors_of(optimizer)]
         self._group_of = [index for index, group in enumerate(description.groups) for _ in group.parameters]
@@ -180,7 +189,9 @@ class _Trial:
     def _disagreement(self, *, is_rebuilt_exactly: bool) -> ProgramError:
         if is_rebuilt_exactly:
             fact = "has state that checkpoints and mirrors would lose"
-            remedy = "keep all of it in self.state[parameter] or in the groups, as tensors or plain data"
+            if self._changing:
+                fact += f" (in {', '.join(self._changing)})"
+            remedy = _KEEP_STATE
         else:
             fact = "steps differently once it is rebuilt from its constructor's arguments and its groups"
             remedy = (
@@ -209,6 +220,7 @@ class _Trial:
         with _running_its_code():
             original = self._copy_for(parameters)
         self._set_rates(original)
+        attributes = _attributes(original)
         for gradients in steps:
             _set_gradients(parameters, gradients)
             rates = [group.get("lr") for group in original.param_groups]
@@ -223,16 +235,20 @@ class _Trial:
                 if rate is not None and rate != group["lr"]:
                     fact = "its step() changes a group's lr, which the job sets before each update"
                     raise refusal(self._optimizer, fact, "keep its own rate under another key of the group")
-        return self._outcome(parameters, original.state)
+        self._changing = [
+            name
+            for name, value in _attributes(original).items()
+            if not _are_equal(value, attributes.get(name, []))
+        ]
+        return self._outcome(parameters, [original] * len(parameters))
 
     def _copy_for(self, parameters: Sequence[Tensor]) -> Optimizer:
         """Return a deep copy of the program's optimizer, with `parameters` in place of the model's."""
         optimizer = self._optimizer
         result = object.__new__(type(optimizer))
         built = self._build(parameters, range(len(parameters)))
-        state = type(optimizer.state)(dict) if hasattr(optimizer.state, "default_factory") else {}  # type: ignore[call-overload]
-        state.update({key: value for key, value in optimizer.state.items() if isinstance(key, str)})
-        state = copy.deepcopy(state)
+        own = {key: value for key, value in optimizer.state.items() if isinstance(key, str)}
+        state: dict[Any, Any] = defaultdict(dict, copy.deepcopy(own))
         state.update(built.state)  # what the constructor creates must have the miniatures' shapes
         replacements: dict[int, Any] = {id(optimizer): result, id(optimizer.state): state}
         for tensor, parameter in zip(_tensors_of(optimizer), parameters, strict=True):
@@ -241,7 +257,7 @@ class _Trial:
         vars(result).update(copy.deepcopy(vars(optimizer), replacements))  # its __getstate__ drops most
         for group, rebuilt in zip(result.param_groups, built.param_groups, strict=True):
             # These have numbers for tensors, and the CPU's implementation.
-            group.update({key: rebuilt[key] for key in rebuilt if key != "lr" and key not in MEMBERS})
+            group.update({key: rebuilt[key] for key in rebuilt if key not in _NO_STATE})
         return result
 
     def _run_rebuilt(
@@ -258,7 +274,12 @@ class _Trial:
                 self._set_rates(optimizer)
                 with torch.no_grad():
                     optimizer.step()
-        return self._outcome(parameters, {key: value for o in optimizers for key, value in o.state.items()})
+        owners = {
+            index: optimizer.optimizers[0]
+            for piece, optimizer in zip(pieces, optimizers, strict=True)
+            for index in piece
+        }
+        return self._outcome(parameters, [owners[index] for index in range(len(parameters))])
 
     def _resumed(
         self, parameters: Sequence[Tensor], piece: Sequence[int], old: CombinedOptimizer
@@ -277,16 +298,25 @@ class _Trial:
             if rate is not None:
                 group["lr"] = rate
 
-    def _outcome(self, parameters: Sequence[Tensor], states: Mapping[Any, Any]) -> list[Any]:
-        """Return the weights and the state. An optimizer's first steps may be too small to change weights."""
+    def _outcome(self, parameters: Sequence[Tensor], owners: Sequence[Optimizer]) -> list[Any]:
+        """Return the weights, and all state of the optimizer that owns each.
+
+        State may take effect only later, as after a warm-up in which the optimizer measures the gradients.
+        """
+        shared: dict[Tensor, tuple[Any, ...]] = {}
         outcome: list[Any] = list(parameters)
-        for parameter in parameters:
-            try:
-                outcome += flat_state(states.get(parameter, {})).values()
-            except NotPlainError as error:
-                fact = f"its state holds a {type(error.value).__name__}, which a checkpoint cannot keep"
-                remedy = "keep only tensors, plain data, and lists of those in self.state[parameter]"
-                raise refusal(self._optimizer, fact, remedy) from None
+        try:
+            for owner in dict.fromkeys(owners):
+                attributes = _attributes(owner) if self._changing else {}
+                own = [value for name in self._changing for value in attributes.get(name, [])]
+                for group in filter(itemgetter("params"), owner.param_groups):
+                    values = {key: group[key] for key in sorted(group) if key not in _NO_STATE}
+                    shared |= dict.fromkeys(group["params"], (*own, *flat_state(values).values()))
+            for parameter, owner in zip(parameters, owners, strict=True):
+                outcome += [*shared[parameter], *flat_state(owner.state.get(parameter, {})).values()]
+        except NotPlainError as error:
+            fact = f"its state holds a {type(error.value).__name__}, which a checkpoint cannot keep"
+            raise refusal(self._optimizer, fact, _KEEP_STATE) from None
         return outcome
 
 
@@ -303,6 +333,27 @@ def _saved(state: Mapping[str, Any]) -> dict[str, Any]:
     return {
         key: value.detach().clone() if isinstance(value, Tensor) else value for key, value in flat.items()
     }
+
+
+def _attributes(optimizer: Optimizer) -> dict[str, list[Any]]:
+    """Return copies of the tensors and plain values that it keeps outside its groups and tensors' state."""
+    values = {name: value for name, value in vars(optimizer).items() if name not in _OF_EVERY_OPTIMIZER}
+    values |= {f"state[{key!r}]": value for key, value in optimizer.state.items() if isinstance(key, str)}
+    attributes = {}
+    for name, value in values.items():
+        contents = list(value) if isinstance(value, deque) else value
+        if not _has_parameter(contents):
+            with suppress(NotPlainError):
+                attributes[name] = list(_saved({name: contents}).values())
+    return attributes
+
+
+def _has_parameter(value: object) -> bool:
+    return (
+        any(map(_has_parameter, value))
+        if isinstance(value, list | tuple)
+        else isinstance(value, nn.Parameter)
+    )
 
 
 def _set_gradients(parameters: Sequence[Tensor], gradients: Gradients) -> None:
