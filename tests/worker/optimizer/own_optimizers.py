@@ -149,6 +149,12 @@ class KeepsAnObject(Momentum):
         return state["mean"]
 
 
+class KeepsASpectrum(Momentum):
+    def direction(self, parameter, group, state):
+        state["spectrum"] = torch.fft.fft(parameter.grad)
+        return state["mean"]
+
+
 class Noisy(Momentum):
     def direction(self, parameter, group, state):
         return state["mean"] + torch.randn_like(parameter)

@@ -195,6 +195,7 @@ def stepped(optimizer, model):
         (of(own.CountsInItsState), ["checkpoints", "state['k']"]),
         (of(own.KeepsBuffersOnItself), ["checkpoints and mirrors would lose"]),
         (of(own.KeepsAnObject), ["a set", "checkpoint"]),
+        (of(own.KeepsASpectrum), ["complex64", "checkpoint", "float32"]),
         (of(own.Decaying), ["changes a group's lr"]),
         (lambda model: own.ReadsNames(model.named_parameters()), ["rebuilt", "names"]),
         (changed(of(own.ReadsParameters), lambda _, model: setattr(model[2].bias, "factor", 2)), ["rebuilt"]),

@@ -138,8 +138,8 @@ class ProgramOptimizer:
                 raise refusal(
                     optimizer,
                     "its groups have an lr_scale, which nothing applies",
-                    'in optimizer(), set group["lr"] *= group.pop("lr_scale", 1) for each group, or remove the '
-                    "key if the rates include it",
+                    'in optimizer(), set group["lr"] *= group.pop("lr_scale", 1) for each group, or '
+                    "remove the key if the rates include it",
                 )
         rates = [group.get("lr") for group in self.groups if "lr_scale" in group]
         self._is_scale_applied = not rates or any(rates)  # a warm-up may start from 0, which shows no scale

@@ -8,7 +8,7 @@ import functools
 import random
 import warnings
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from operator import itemgetter
 from typing import Any, Final
@@ -29,6 +29,7 @@ from backupsync.optim.plain_values import (
 )
 from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_worker.optimizer.description import MEMBERS, USE_ANOTHER, refusal
+from backupsync_worker.tensors.model_layout import DTYPE_NAMES
 from backupsync_worker.tensors.seeding import fork_rng
 
 _SIDE: Final = 12
@@ -313,11 +314,23 @@ class _Trial:
                     values = {key: group[key] for key in sorted(group) if key not in _NO_STATE}
                     shared |= dict.fromkeys(group["params"], (*own, *flat_state(values).values()))
             for parameter, owner in zip(parameters, owners, strict=True):
-                outcome += [*shared[parameter], *flat_state(owner.state.get(parameter, {})).values()]
+                state = flat_state(owner.state.get(parameter, {})).values()
+                self._check_storable(state)
+                outcome += [*shared[parameter], *state]
         except NotPlainError as error:
             fact = f"its state holds a {type(error.value).__name__}, which a checkpoint cannot keep"
             raise refusal(self._optimizer, fact, _KEEP_STATE) from None
         return outcome
+
+    def _check_storable(self, state: Iterable[Any]) -> None:
+        for tensor in (value for value in state if isinstance(value, Tensor)):
+            is_dense = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+            if not is_dense or tensor.dtype not in DTYPE_NAMES:
+                kind = f"{type(tensor).__name__} ({tensor.dtype}, {tensor.layout})"
+                fact = f"its state holds a {kind}, which a checkpoint cannot keep"
+                raise refusal(
+                    self._optimizer, fact, f"use dense tensors of {', '.join(DTYPE_NAMES.values())}"
+                )
 
 
 @contextmanager
