@@ -18,7 +18,7 @@ from backupsync.optim.optimizer import (
     trial_step,
 )
 from backupsync.spec import OptimizerSpec, Problem
-from backupsync.spec.suggestions import kept_by_ddp_mode
+from backupsync.spec.suggestions import in_program_or_ddp_mode
 from backupsync.spec.text_encoding import mistyped_number
 from backupsync.wire.messages import TensorEntry
 
@@ -70,7 +70,7 @@ def optimizer_problems(spec: OptimizerSpec, *, is_outer: bool = False) -> list[P
 def _name_problem(field: str, name: str, *, is_outer: bool) -> Problem | None:
     advice = ""
     if not is_outer:  # a script has no outer optimizer to keep
-        kept = kept_by_ddp_mode("optimizer")
+        kept = in_program_or_ddp_mode("optimizer")
         advice = f"With another optimizer, the job loses this one's update rule and tuned settings. {kept}"
     return name_problem(field, name, optimizer_classes(), _UNSUPPORTED, "torch.optim", advice)
 

@@ -19,7 +19,7 @@ from backupsync.optim.arguments import (
 )
 from backupsync.reasons import Remark
 from backupsync.spec import OptimizerSpec, Problem, ScheduleSpec, TrainingSpec
-from backupsync.spec.suggestions import kept_by_ddp_mode
+from backupsync.spec.suggestions import in_program_or_ddp_mode
 from backupsync_aggregator.tensors.cyclic_schedule_checks import PER_GROUP, list_problems, overridden_setting
 from backupsync_aggregator.tensors.learning_rate import Schedule
 from backupsync_aggregator.tensors.lr_schedulers import (
@@ -39,7 +39,7 @@ from backupsync_aggregator.tensors.lr_schedulers import (
 from backupsync_aggregator.tensors.optimizer_checks import mistyped_problems
 
 FIELD: Final = "spec.training.schedule"
-_KEPT: Final = kept_by_ddp_mode("scheduler")
+_KEPT: Final = in_program_or_ddp_mode("scheduler")
 _OTHER_SCHEDULE: Final = f"With another schedule, the job loses this one's learning rates. {_KEPT}"
 _FUNCTION: Final = "needs a Python function, which a manifest cannot hold"
 _UNSUPPORTED: Final = {
