@@ -28,6 +28,7 @@ nav:
           - advanced/trainer-and-lightning.md
           - advanced/coming-from-ddp.md
           - advanced/fine-tune.md
+          - advanced/optimizers.md
           - advanced/samplers.md
           - advanced/debug-a-program.md
           - repository/examples/README.md
