@@ -8,6 +8,7 @@ from backupsync.runtime.process import memory_limit_bytes
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.short_forms import auto_shard_count, with_shards
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.store.memory_estimate import copy_fits, estimate_memory
 from backupsync_aggregator.store.shard_placement import ShardPlacement
@@ -36,17 +37,25 @@ class MemoryReporter:
         self._spec = job.spec
         self._workers = job.spec.aggregation.total
         self._mirrors_per_shard = 1
+        self._program_optimizer: OptimizerDescription | None = None
         self._estimated_for: tuple[bytes, int, int] | None = None
         self._copy_fits = False
         self._has_message = False
         self._published_since: float | None = None
 
-    def on_schema(self, schema: Schema) -> None:
+    def on_schema(self, schema: Schema, program_optimizer: OptimizerDescription | None = None) -> None:
         """Estimate how much memory the job's processes need for a model with the tensors in `schema`.
 
         Call this before the tensors are allocated. Unless it is tiny, the estimate goes into the container's
-        termination message, which survives an OOM kill.
+        termination message, which survives an OOM kill. If the program defines the optimizer, nothing is
+        estimated until a call has given it.
         """
+        self._program_optimizer = program_optimizer or self._program_optimizer
+        optimizer = self._program_optimizer
+        if optimizer is None and self._spec.has_program_optimizer:
+            return
+        if optimizer is not None and optimizer.couples_tensors:  # it gets no default shards
+            self._spec = self._running_spec
         if self.placement is not None:
             self._mirrors_per_shard = max(self._mirrors_per_shard, self.placement.most_mirrors())
         inputs = (schema.hash, self._workers, self._mirrors_per_shard)
@@ -54,8 +63,10 @@ class MemoryReporter:
             return
         self._estimated_for = inputs
         try:
-            self.needs = estimate_memory(self._spec, schema, self._workers, self._mirrors_per_shard)
-            self._copy_fits = copy_fits(self._running_spec, schema, self._workers)
+            self.needs = estimate_memory(
+                self._spec, schema, self._workers, self._mirrors_per_shard, optimizer
+            )
+            self._copy_fits = copy_fits(self._running_spec, schema, self._workers, optimizer)
         except Exception:  # the store explains why the manifest does not fit the model
             _log.debug("cannot estimate the memory for this model", exc_info=True)
             return

@@ -12,8 +12,7 @@ import torch
 from backupsync.checkpoints.state_dict_keys import current_name
 from backupsync.optim.arguments import number, numbers, subclasses
 from backupsync.spec import OptimizerSpec
-from backupsync.spec.training import ELEMENTWISE, ParameterGroup
-from backupsync.spec.training import steps_elementwise as steps_elementwise  # noqa: PLC0414 -- its old path
+from backupsync.spec.training import ParameterGroup
 from backupsync.wire.messages import TensorEntry
 
 KIND: Final = "kind"
@@ -90,12 +89,6 @@ def _keywords(spec: OptimizerSpec, base: dict[str, Any], group: ParameterGroup) 
     if group.name in (None, spec.name):
         return base | overrides
     return {"lr": spec.lr, **overrides, KIND: group.name}
-
-
-def sliceable(spec: OptimizerSpec, entry: TensorEntry) -> bool:
-    """Whether this tensor's optimizer works element by element, so that slices of it can be stepped apart."""
-    name = next((group.name for group in spec.groups if matches(group.match, entry)), None)
-    return (name or spec.name) in ELEMENTWISE
 
 
 def matches(patterns: Sequence[str], entry: TensorEntry) -> bool:
@@ -187,21 +180,3 @@ def trial_step(optimizer: torch.optim.Optimizer) -> None:
         for tensor in group["params"]:
             tensor.grad = torch.ones_like(tensor)
     optimizer.step()
-
-
-def needed_keys(optimizer: torch.optim.Optimizer, tensors: Sequence[torch.Tensor]) -> list[set[str]]:
-    """Return, for each tensor, the keys of the optimizer state that a step creates, such as `exp_avg`.
-
-    They are found by stepping a second optimizer on tensors with one element.
-    """
-    miniatures = [torch.ones([1] * tensor.dim(), dtype=tensor.dtype) for tensor in tensors]
-    position = {id(tensor): index for index, tensor in enumerate(tensors)}
-    groups = [
-        {key: value for key, value in group.items() if key != "params"}
-        | {"params": [miniatures[position[id(tensor)]] for tensor in group["params"]]}
-        for group in optimizer.param_groups
-    ]
-    kind: Callable[..., torch.optim.Optimizer] = type(optimizer)
-    trial = kind(groups)
-    trial_step(trial)
-    return [set(trial.state.get(miniature, {})) for miniature in miniatures]

@@ -12,6 +12,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.busy_threads import ThreadLoad
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES
 
 PROTOCOL: Final = 23
@@ -228,6 +229,12 @@ class ProgramDigests(Message, tag="program-digests", frozen=True):
 
     files: Annotated[dict[Short, Digest | None], Meta(max_length=MAX_PROGRAM_FILES)]
     """The digests by name. None stands for a file that the program has written, which no worker compares."""
+
+
+class DescribeOptimizer(Message, tag="describe-optimizer", frozen=True):
+    """A worker describes what `Program.optimizer` has returned, after it has first reported its files."""
+
+    optimizer: OptimizerDescription
 
 
 class Initial(Message, tag="initial", frozen=True):
@@ -887,6 +894,7 @@ FromWorker = (
     | Proof
     | FetchWeights
     | ProgramDigests
+    | DescribeOptimizer
     | Initial
     | InitialDone
     | Ready

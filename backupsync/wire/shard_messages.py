@@ -28,6 +28,7 @@ from backupsync.wire.messages import (
     Short,
     TensorEntry,
 )
+from backupsync.wire.optimizer_description import OptimizerDescription
 
 TRANSFER_BYTES: Final = 4 * 1024 * 1024
 """The maximum payload, in bytes, of a message between a shard and its aggregator."""
@@ -154,6 +155,8 @@ class Reply(Message, tag="reply", frozen=True):
     be read."""
     scalars: dict[str, dict[str, Any]] = {}
     """In the answer to `ListState`, the values of the optimizer's state that are not tensors."""
+    groups: dict[str, dict[str, Any]] = {}
+    """In the answer to `ListState`, the state that the optimizer keeps in its parameter groups."""
 
 
 # ---- aggregator to shard: commands, which are sent in batches and have no answer ------------------------
@@ -229,7 +232,7 @@ class Step(Message, tag="step", frozen=True):
     """Tells a shard to step its optimizer with the mean gradient, and serve the new parameters."""
 
     iteration: Index
-    groups: tuple[dict[str, float | tuple[float, ...]], ...]
+    groups: tuple[dict[str, Any], ...]
     scale: float
     report_norm: bool = False
     report_delay: float = 0.0
@@ -333,6 +336,14 @@ class ChangeRoles(Message, tag="change-roles", frozen=True):
     """
 
     schema: tuple[TensorEntry, ...]
+    groups: dict[str, dict[str, Any]] = {}
+    """The state in the optimizer's groups, which a shard that had no tensor of a group may lack."""
+
+
+class ChangeOptimizer(Message, tag="change-optimizer", frozen=True):
+    """Tells a shard to continue with the edited optimizer of a resumed job, and keep its state."""
+
+    optimizer: OptimizerDescription
 
 
 class CopyState(Message, tag="copy-state", frozen=True):
@@ -358,7 +369,7 @@ class AskCopy(Message, tag="ask-copy", frozen=True):
     question: CopyQuestion
 
 
-StateQuestion = Ping | SquaredNorm | ListState | Read | Save | Restore | ChangeRoles
+StateQuestion = Ping | SquaredNorm | ListState | Read | Save | Restore | ChangeRoles | ChangeOptimizer
 Question = StateQuestion | AskCopy
 
 

@@ -56,6 +56,7 @@ from backupsync.checkpoints.shard_files import (
 from backupsync.errors import CheckpointError, Fenced
 from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema, is_program_state
 from backupsync_aggregator.checkpoints.migration import with_current_names
 from backupsync_aggregator.checkpoints.model_files import stale_files
@@ -345,7 +346,10 @@ class CheckpointDirectory(Claims):
         return target
 
     def load_newest(
-        self, spec: JobSpec, on_schema: Callable[[Schema], None] | None = None, iteration: int | None = None
+        self,
+        spec: JobSpec,
+        on_schema: Callable[[Schema, OptimizerDescription | None], None] | None = None,
+        iteration: int | None = None,
     ) -> LoadedCheckpoint | None:
         """Load the newest intact checkpoint, or the one at `iteration`; return None if there is none.
 
@@ -548,7 +552,7 @@ def load_first_intact(
     location: Path | str,
     checkpoints: list[tuple[CheckpointKey, Path]],
     fetch: Callable[[Path], AbstractContextManager[Path]] = nullcontext,
-    on_schema: Callable[[Schema], None] | None = None,
+    on_schema: Callable[[Schema, OptimizerDescription | None], None] | None = None,
 ) -> LoadedCheckpoint | None:
     """Load the first of `checkpoints` that is intact; `fetch` provides each one as a local folder.
 
@@ -565,7 +569,7 @@ def load_first_intact(
                 continue
             saved = checked(spec, document, tensors)
             if on_schema is not None:
-                on_schema(saved.schema)
+                on_schema(saved.schema, saved.program_optimizer)
             state = saved if spec.aggregation.shard_replicas else restore(spec, document, tensors)
         return LoadedCheckpoint(state, document["progress"], key.iteration, path, tuple(skipped), key)
     if skipped:

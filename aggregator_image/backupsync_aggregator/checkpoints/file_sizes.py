@@ -1,19 +1,27 @@
 """Computes the sizes of a job's checkpoints and models from its schema, before any of them exists."""
 
+import json
 import math
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-import torch
+import msgspec
 
-from backupsync.optim.optimizer import assign_groups, build, trial_step
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import TensorEntry
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import ITEM_BYTES, Schema, elements
-from backupsync_aggregator.checkpoints.serialization import QUANTIZED, state_dtype, state_key
+from backupsync_aggregator.checkpoints.serialization import (
+    PROGRAM_OPTIMIZER,
+    QUANTIZED,
+    state_dtype,
+    state_key,
+)
 from backupsync_aggregator.checkpoints.space import FileSizes
 from backupsync_aggregator.checkpoints.tensor_files import Tensors
+from backupsync_aggregator.tensors.job_optimizer import job_optimizer
 from backupsync_aggregator.tensors.learning_rate import LearningRate
+from backupsync_aggregator.tensors.optimizer_trial import full_bytes, trial_states
 
 _BLOCK_BYTES: Final = 4096
 """The assumed size of a block. A file system rounds each file up to whole blocks, and a folder takes one."""
@@ -24,9 +32,8 @@ _PROGRESS_BYTES: Final = 16 * 1024
 """The bytes assumed for the training progress in a checkpoint's JSON metadata: the position in the data, the
 counters and the recent step times."""
 _PROGRESS_BYTES_PER_WORKER: Final = 5 * 1024
-_STAND_IN_LENGTH: Final = 2
-"""The length of each dimension of the tiny tensors on which the optimizer is run to predict the size of its
-state. It is above 1, so that a dimension that an optimizer sums over can be recognised."""
+_ASSUMED_COPIES: Final = 2
+"""The state assumed for an optimizer that does not run on stand-ins, in copies of the weights: Adam's."""
 
 
 class _Tensor(NamedTuple):
@@ -34,7 +41,9 @@ class _Tensor(NamedTuple):
     size: int
 
 
-def file_sizes(spec: JobSpec, schema: Schema) -> FileSizes:
+def file_sizes(
+    spec: JobSpec, schema: Schema, program_optimizer: OptimizerDescription | None = None
+) -> FileSizes:
     """Return upper bounds for the sizes in bytes of a job's checkpoints and model files.
 
     The manifest's optimizer settings must already have been checked against the model.
@@ -45,20 +54,23 @@ def file_sizes(spec: JobSpec, schema: Schema) -> FileSizes:
         for entry in schema.entries
         for name in (entry.name, *entry.aliases)
     )
+    state = _optimizer_state(spec, schema, program_optimizer)
+    first_state = _optimizer_state(spec, schema, program_optimizer, step=False)
+    description = _optimizer_description_bytes(program_optimizer)
     return FileSizes(
-        checkpoint=_checkpoint_bytes(spec, schema, [*weights, *_optimizer_state(spec, schema)]),
-        first_checkpoint=_checkpoint_bytes(
-            spec, schema, [*weights, *_optimizer_state(spec, schema, step=False)]
-        ),
+        checkpoint=_checkpoint_bytes(spec, schema, [*weights, *state]) + description,
+        first_checkpoint=_checkpoint_bytes(spec, schema, [*weights, *first_state]) + description,
         model=model if spec.training.ema_decay is None else 2 * model,
         best=0 if spec.checkpoint.best is None else model,
     )
 
 
-def optimizer_state_bytes(spec: JobSpec, schema: Schema) -> dict[str, int]:
+def optimizer_state_bytes(
+    spec: JobSpec, schema: Schema, program_optimizer: OptimizerDescription | None
+) -> dict[str, int]:
     """Return the bytes of optimizer state for each trainable tensor, by the tensor's name."""
     sizes = {entry.name: 0 for entry in schema.trainable}
-    for tensor in _optimizer_state(spec, schema):
+    for tensor in _optimizer_state(spec, schema, program_optimizer):
         _, position, _ = tensor.name.split(".", 2)
         sizes[schema.trainable[int(position)].name] += tensor.size
     return sizes
@@ -89,6 +101,12 @@ def _checkpoint_bytes(spec: JobSpec, schema: Schema, tensors: list[_Tensor]) -> 
     return contents + document + files * _BLOCK_BYTES
 
 
+def _optimizer_description_bytes(program_optimizer: OptimizerDescription | None) -> int:
+    if program_optimizer is None:
+        return 0
+    return len(json.dumps({PROGRAM_OPTIMIZER: msgspec.to_builtins(program_optimizer)}, indent=1))
+
+
 def _description_bytes(name: str) -> int:
     return len(name.encode("unicode_escape")) + _DESCRIPTION_BYTES
 
@@ -108,36 +126,21 @@ def _state_bytes(entry: TensorEntry) -> int:
     return elements(entry) * state_dtype(entry).itemsize
 
 
-def _optimizer_state(spec: JobSpec, schema: Schema, *, step: bool = True) -> Iterator[_Tensor]:
+def _optimizer_state(
+    spec: JobSpec, schema: Schema, program_optimizer: OptimizerDescription | None, *, step: bool = True
+) -> Iterator[_Tensor]:
     """Yield the name and size of each tensor of the optimizer's state, without allocating it.
 
-    They are found by running the optimizer on tiny stand-ins for the parameters. Most state exists only after
-    a step, so `step=False` gives the state at iteration 0.
+    Most state exists only after a step, so `step=False` gives the state at iteration 0.
     """
-    stand_ins = [
-        torch.ones([_STAND_IN_LENGTH] * len(entry.shape), dtype=state_dtype(entry))
-        for entry in schema.trainable
-    ]
-    groups = assign_groups(spec.central_optimizer, schema.trainable)
-    optimizer = build(spec.central_optimizer, groups, stand_ins)
+    scheduled: tuple[dict[str, Any], ...] = ()
     if spec.aggregation.steps == 1:  # a momentum schedule determines which state exists
-        rates = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps).at(0, 1)
-        for group, values in zip(optimizer.param_groups, rates.groups, strict=True):
-            group.update(values)
-    if step:
-        trial_step(optimizer)
-    for position, (entry, stand_in) in enumerate(zip(schema.trainable, stand_ins, strict=True)):
-        for key, value in optimizer.state.get(stand_in, {}).items():
-            yield _Tensor(f"optimizer.{position}.{key}", _full_size(value, entry))
-
-
-def _full_size(value: object, entry: TensorEntry) -> int:
-    """Return the bytes of an optimizer state value for the real parameter `entry`.
-
-    `value` is the state that the optimizer created for a tiny stand-in of that parameter. Non-tensors count
-    as 0.
-    """
-    if not isinstance(value, torch.Tensor):
-        return 0
-    lengths = zip(value.shape, entry.shape, strict=False)  # a step count has no dimensions
-    return value.itemsize * math.prod(full if small == _STAND_IN_LENGTH else small for small, full in lengths)
+        scheduled = LearningRate(spec.training, spec.reference_workers, 1, program_optimizer).at(0, 1).groups
+    optimizer = job_optimizer(spec, schema, program_optimizer)
+    states = trial_states(optimizer, schema.trainable, scheduled, step=step)
+    for position, entry in enumerate(schema.trainable):
+        if states is None:
+            yield _Tensor(f"optimizer.{position}.state", _ASSUMED_COPIES * _state_bytes(entry))
+            continue
+        for key, value in states[position].items():
+            yield _Tensor(f"optimizer.{position}.{key}", full_bytes(value, entry))

@@ -13,17 +13,23 @@ from backupsync_aggregator.checkpoints.serialization import (
     state_dtype,
     state_key,
     tensors_of,
+    with_optimizer_state,
 )
 from backupsync_aggregator.tensors.model_state import ModelState
+from backupsync_aggregator.tensors.optimizer_step import Scalars
 
 
 def migrate_roles(
-    state: ModelState, schema: Schema, added: Mapping[str, torch.Tensor] | None = None
+    state: ModelState,
+    schema: Schema,
+    added: Mapping[str, torch.Tensor] | None = None,
+    groups: Scalars | None = None,
 ) -> ModelState:
     """Return `state` converted to `schema`, which changes which tensors are trainable, frozen or buffers.
 
     Optimizer state stays with its parameter; a parameter that was just unfrozen has none yet. `added` holds
-    the values of tensors that `state` lacks, under their checkpoint keys.
+    the values of tensors that `state` lacks, under their checkpoint keys. `groups` replaces the state in the
+    optimizer's groups, of which a shard knows only a part.
     """
     before = {**tensors_of(state), **(added or {})}
     values = {entry.name: _value_of(entry.name, before) for entry in schema.entries}
@@ -40,7 +46,8 @@ def migrate_roles(
     scalars = {
         moved[position]: state_values for position, state_values in document["optimizer_scalars"].items()
     }
-    document |= {"schema": msgspec.to_builtins(schema.entries), "optimizer_scalars": scalars}
+    document = with_optimizer_state(document, scalars, groups or state.group_state())
+    document["schema"] = msgspec.to_builtins(schema.entries)
     document["earlier_schemas"] = [*document.get("earlier_schemas", []), state.schema.hash.hex()]
     return restore(state.spec, document, tensors)
 

@@ -31,6 +31,7 @@ from backupsync.checkpoints.resume_iteration import CheckpointListing, files_of
 from backupsync.checkpoints.retention import Retention
 from backupsync.errors import CheckpointError, Fenced
 from backupsync.spec import JobSpec
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import (
     CheckpointTimes,
@@ -197,7 +198,10 @@ class CheckpointStore:
         self.delete((name,))
 
     def load_newest(
-        self, spec: JobSpec, on_schema: Callable[[Schema], None] | None = None, iteration: int | None = None
+        self,
+        spec: JobSpec,
+        on_schema: Callable[[Schema, OptimizerDescription | None], None] | None = None,
+        iteration: int | None = None,
     ) -> LoadedCheckpoint | None:
         """Download and load the newest intact checkpoint, or the one at `iteration`; None if there is none.
 

@@ -27,6 +27,7 @@ from backupsync.checkpoints.resume_iteration import ResumeRecord, already_used, 
 from backupsync.errors import BackupSyncError
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint, NoIntactCheckpoint
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
@@ -59,7 +60,9 @@ class Rollback:
         """Whether the job has yet to go back to the checkpoint that `checkpoint.resumeIteration` names."""
         return not self._record
 
-    def load(self, spec: JobSpec, on_schema: Callable[[Schema], None] | None) -> LoadedCheckpoint:
+    def load(
+        self, spec: JobSpec, on_schema: Callable[[Schema, OptimizerDescription | None], None] | None
+    ) -> LoadedCheckpoint:
         """Load the checkpoint to roll back to, without changing any file.
 
         `on_schema` is called with the checkpoint's tensor list before the model is restored. If the

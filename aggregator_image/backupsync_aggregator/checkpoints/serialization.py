@@ -13,6 +13,7 @@ from backupsync.checkpoints.shard_files import LATER_FORMATS
 from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire.messages import TensorEntry
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import TRAINED, Schema
 from backupsync_aggregator.checkpoints.tensor_files import Tensors
 from backupsync_aggregator.tensors.buffer_mean import BufferState
@@ -21,9 +22,14 @@ from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.optimizer_step import Scalars
 
 FORMAT: Final = 1
+PROGRAM_OPTIMIZER: Final = "program_optimizer"
+"""The entry of a checkpoint's document that describes the optimizer, in a job whose program defines it."""
+GROUP_STATE: Final = "optimizer_groups"
+"""The entry with the state that the optimizer keeps in its parameter groups, if there is any."""
 QUANTIZED: Final = "sent.moving"
 """The checkpoint key of the trainable parameters and buffers as the workers have them. With compressed
 transfers, these differ slightly from the aggregator's exact values."""
+_FROM_PROGRAM: Final = "Program.optimizer"
 
 
 class SavedState(NamedTuple):
@@ -33,6 +39,19 @@ class SavedState(NamedTuple):
     schema: Schema
     document: Mapping[str, Any]
     tensors: Mapping[str, torch.Tensor]
+
+    @property
+    def program_optimizer(self) -> OptimizerDescription | None:
+        """The program's optimizer; None if the job uses the manifest's."""
+        return program_optimizer_in(self.document)
+
+
+def program_optimizer_in(document: Mapping[str, Any]) -> OptimizerDescription | None:
+    """Return the program's optimizer from a checkpoint's metadata; None if its job used the manifest's."""
+    described: OptimizerDescription | None = msgspec.convert(
+        document.get(PROGRAM_OPTIMIZER), OptimizerDescription | None
+    )
+    return described
 
 
 class CheckpointContents(NamedTuple):
@@ -97,6 +116,7 @@ class RemoteState(Protocol):
 
     schema: Schema
     buffers: BufferState
+    program_optimizer: OptimizerDescription | None
 
     @property
     def averaged(self) -> bool:
@@ -175,25 +195,43 @@ def tensors_of(state: ModelState) -> dict[str, torch.Tensor]:
 
 
 def optimizer_of(spec: JobSpec) -> str:
-    """Return the optimizer's name as a checkpoint stores it; with local steps, " (outer)" is appended."""
+    """Return the optimizer's name as a checkpoint stores it; with local steps, " (outer)" is appended.
+
+    No manifest can have the name of a program's optimizer, so earlier versions refuse such a checkpoint.
+    """
+    if spec.central_optimizer is None:
+        return _FROM_PROGRAM
     return spec.central_optimizer.name + (" (outer)" if spec.aggregation.steps > 1 else "")
 
 
 def describe(state: ModelState) -> dict[str, Any]:
     """Return a checkpoint's JSON metadata: the schema, the update count and non-tensor optimizer state."""
     _, scalars = state.optimizer_state()
-    return build_document(state.spec, state.schema, state.updates, scalars, state.earlier_schemas)
+    document = build_document(
+        state.spec, state.schema, state.program_optimizer, state.updates, state.earlier_schemas
+    )
+    return with_optimizer_state(document, scalars, state.group_state())
+
+
+def with_optimizer_state(document: Mapping[str, Any], scalars: Scalars, groups: Scalars) -> dict[str, Any]:
+    """Return a checkpoint's metadata with this state of the parameters that is not tensors, and of groups."""
+    others = {key: value for key, value in document.items() if key != GROUP_STATE}
+    return others | {"optimizer_scalars": scalars} | ({GROUP_STATE: groups} if groups else {})
 
 
 def build_document(
-    spec: JobSpec, schema: Schema, updates: int, scalars: Scalars, earlier_schemas: Sequence[str] = ()
+    spec: JobSpec,
+    schema: Schema,
+    program_optimizer: OptimizerDescription | None,
+    updates: int,
+    earlier_schemas: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Return a checkpoint's JSON metadata after `updates` optimizer steps.
+    """Return a checkpoint's JSON metadata after `updates` optimizer steps, without the optimizer's state.
 
-    `scalars` is the optimizer state that is not tensors. `earlier_schemas` has the hashes of the model's
-    former tensor layouts, such as the one before a layer was unfrozen.
+    `earlier_schemas` has the hashes of the model's former tensor layouts, such as the one before a layer was
+    unfrozen.
     """
-    return {
+    document = {
         "format": FORMAT,
         "backupsync": __version__,
         "optimizer": optimizer_of(spec),
@@ -201,8 +239,11 @@ def build_document(
         "updates": updates,
         "schema_hash": schema.hash.hex(),
         "schema": msgspec.to_builtins(schema.entries),
-        "optimizer_scalars": scalars,
-    } | ({"earlier_schemas": list(earlier_schemas)} if earlier_schemas else {})
+        "optimizer_scalars": {},
+    }
+    if program_optimizer is not None:
+        document[PROGRAM_OPTIMIZER] = msgspec.to_builtins(program_optimizer)
+    return document | ({"earlier_schemas": list(earlier_schemas)} if earlier_schemas else {})
 
 
 def checked(spec: JobSpec, document: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]) -> SavedState:
@@ -225,7 +266,7 @@ def restore(spec: JobSpec, document: Mapping[str, Any], tensors: Mapping[str, to
     spec, written, *_ = checked(spec, document, tensors)
     moving = bytes(written.section_bytes(written.moving))
     frozen = bytes(written.section_bytes(written.frozen))
-    state = ModelState.initial(written, spec, moving, frozen)
+    state = ModelState.initial(written, spec, moving, frozen, program_optimizer_in(document))
     _fill(tensors, "trainable", written.trainable, state.masters.views)
     _fill(tensors, "buffer", written.buffers, state.buffers.tensors())
     _fill(tensors, "frozen", [slot.entry for slot in written.frozen], state.frozen_tensors())
@@ -238,7 +279,9 @@ def restore(spec: JobSpec, document: Mapping[str, Any], tensors: Mapping[str, to
         if name.startswith("optimizer.")
     }
     quantized = tensors[QUANTIZED].numpy().data if QUANTIZED in tensors else None
-    state.restore(document["updates"], named, document["optimizer_scalars"], quantized)
+    state.restore(
+        document["updates"], named, document["optimizer_scalars"], quantized, document.get(GROUP_STATE)
+    )
     state.earlier_schemas = tuple(document.get("earlier_schemas", ()))
     return state
 
@@ -258,6 +301,16 @@ def _schema_of(spec: JobSpec, document: Mapping[str, Any]) -> Schema:
         )
     written = Schema(msgspec.convert(document["schema"], tuple[TensorEntry, ...]))
     wanted = optimizer_of(spec)
+    if document["optimizer"] != wanted and _FROM_PROGRAM in (document["optimizer"], wanted):
+        remedy = (
+            "set spec.training.optimizer again"
+            if wanted == _FROM_PROGRAM
+            else "remove spec.training.optimizer"
+        )
+        raise CheckpointError(
+            f"checkpoint: was written with {document['optimizer']}, but the job now uses {wanted}: {remedy}, "
+            "or start a new job whose spec.checkpoint.from takes the weights"
+        )
     if document["optimizer"] != wanted:
         field = "aggregation.outerOptimizer" if spec.aggregation.steps > 1 else "training.optimizer"
         raise CheckpointError(

@@ -12,6 +12,7 @@ from backupsync.checkpoints.layout import ABANDONED, AVERAGED, BEST, EVALUATING,
 from backupsync.checkpoints.retention import Retention
 from backupsync.file_status import is_file, is_symlink
 from backupsync.spec import JobSpec
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints import space
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace
@@ -47,6 +48,8 @@ class Volume:
         self.expects_model = True
         """Whether room is kept for the final model. It is not once the job has failed, so that the last
         checkpoint may take that room."""
+        self.program_optimizer: OptimizerDescription | None = None
+        """Set before the first check, in a job whose program defines the optimizer."""
         self._directory = directory
         self._spec = spec
         retention = Retention(spec.checkpoint.keep, spec.checkpoint.keep_every_seconds)
@@ -172,7 +175,7 @@ class Volume:
         if schema is not self._schema:
             self._schema = schema
             trace = 0 if self._trace is None else self._trace.asked
-            self._sizes = replace(file_sizes(self._spec, schema), trace=trace)
+            self._sizes = replace(file_sizes(self._spec, schema, self.program_optimizer), trace=trace)
 
     def _limit_trace(self, sizes: FileSizes, usage: Usage) -> None:
         if self._trace is not None:

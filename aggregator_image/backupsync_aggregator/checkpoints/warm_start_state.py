@@ -2,8 +2,9 @@
 
 import hashlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import Any
 
 import torch
 
@@ -12,15 +13,19 @@ from backupsync.checkpoints.state_dict_keys import KeyTranslator, with_tied
 from backupsync.errors import CheckpointError
 from backupsync.trace import Noticed
 from backupsync_aggregator.checkpoints.serialization import (
+    GROUP_STATE,
     SavedState,
     optimizer_of,
+    program_optimizer_in,
     restore,
     saved_from,
     state_dtype,
     state_key,
+    with_optimizer_state,
 )
 from backupsync_aggregator.checkpoints.warm_start import ROLES, WarmStartSource
 from backupsync_aggregator.tensors.model_state import ModelState
+from backupsync_aggregator.tensors.optimizer_trial import state_mismatch
 
 _log = logging.getLogger(__name__)
 
@@ -104,14 +109,15 @@ def apply_warm_start(model: SavedState, source: WarmStartSource, load: Callable[
             for key, tensor in state.items()
         }
         optimizer_scalars = {positions[name]: dict(values) for name, values in scalars.items()}
-        document = {**model.document, "optimizer_scalars": optimizer_scalars}
+        groups = _document_of(source).get(GROUP_STATE, {})
+        document = with_optimizer_state(model.document, optimizer_scalars, groups)
         try:
             load(model._replace(document=document, tensors=tensors | optimizer_tensors))
         except CheckpointError:
             why = f"the saved {source.optimizer} optimizer had different arguments"
         else:
             return ""
-    load(model._replace(tensors=tensors))
+    load(model._replace(document=with_optimizer_state(model.document, {}, {}), tensors=tensors))
     return why
 
 
@@ -130,6 +136,10 @@ def _translated(source: WarmStartSource, model: SavedState) -> WarmStartSource:
     )
 
 
+def _document_of(source: WarmStartSource) -> Mapping[str, Any]:
+    return {} if source.checkpoint is None else source.checkpoint[0]
+
+
 def _optimizer_mismatch(model: SavedState, source: WarmStartSource) -> str:
     if not source.optimizer:
         return "a model file has no optimizer state"
@@ -138,4 +148,7 @@ def _optimizer_mismatch(model: SavedState, source: WarmStartSource) -> str:
     trained = {entry.name for entry in model.schema.trainable}
     if not set(source.state or {}) <= trained:
         return "the earlier job trained a different set of parameters"
-    return ""
+    earlier = program_optimizer_in(_document_of(source))
+    if earlier is None or model.program_optimizer is None:
+        return ""
+    return state_mismatch(earlier, model.program_optimizer, model.schema.trainable)

@@ -64,6 +64,7 @@ class Dispatcher:
             wire.Initial: handshake.on_initial,
             wire.InitialDone: lambda peer, message, _: handshake.on_initial_done(peer, message),
             wire.ProgramDigests: lambda peer, message, _: handshake.on_program(peer, message),
+            wire.DescribeOptimizer: lambda peer, message, _: handshake.on_optimizer(peer, message),
             wire.Ready: self._on_ready,
             wire.ParameterOrder: self._on_order,
             wire.Progress: self._on_progress,

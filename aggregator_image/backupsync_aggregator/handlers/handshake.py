@@ -10,6 +10,7 @@ from backupsync.spec import WireSpec
 from backupsync.wire import messages as wire
 from backupsync.wire.auth import Authenticator
 from backupsync.wire.frames import Buffer, Rejected
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema, shared_buffers
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.executor import Executor
@@ -65,9 +66,11 @@ class HandshakeCallbacks(NamedTuple):
     another program than the job."""
     has_program: Callable[[], bool]
     """Returns whether the job has digests yet, with which a joining worker's must be compared."""
-    on_schema: Callable[[Schema], None]
-    """Called with the names and shapes of the model's tensors, before a worker is asked for their initial
-    values."""
+    optimizer: Callable[[OptimizerDescription], None]
+    """Called with a worker's optimizer. Raises Rejected if the job has another."""
+    on_schema: Callable[[Schema, OptimizerDescription | None], None]
+    """Called with the names and shapes of the model's tensors before their initial values arrive, and again
+    with the program's optimizer."""
     stream_start: Callable[[int], wire.StreamStart | None]
     """Returns the first examples with which the worker of a rank should compare its stream, if any."""
 
@@ -172,6 +175,18 @@ class Handshake:
             self._turn_away(peer, error)
         else:
             self.accept_program(peer)
+
+    def on_optimizer(self, peer: Peer, message: wire.DescribeOptimizer) -> None:
+        """Compare a worker's optimizer with the job's, and turn the worker away if it differs."""
+        if self._executor.finished is not None:
+            return
+        try:
+            self._callbacks.optimizer(message.optimizer)
+        except Rejected as error:
+            self._turn_away(peer, error)
+        else:
+            if peer is self._provider and peer.schema is not None:
+                self._callbacks.on_schema(peer.schema, message.optimizer)
 
     def accept_program(self, peer: Peer) -> None:
         """Let a worker whose files do not differ from the job's train, once the job has parameters."""
@@ -317,7 +332,7 @@ class Handshake:
 
         Raises Rejected if they do not fit in the aggregator's memory.
         """
-        self._callbacks.on_schema(schema)
+        self._callbacks.on_schema(schema, None)
         try:
             self._initial = InitialState(
                 schema, self._identity.wire.chunk_bytes, spool=self._identity.sharded

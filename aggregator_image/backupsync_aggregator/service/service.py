@@ -37,6 +37,9 @@ from backupsync.trace import Header, Noticed, Resumed, read_trace
 from backupsync.trace.migration import DATA_LOADING, DATA_LOADING_VERSION
 from backupsync.waiting.parameter_server import GradientWaits
 from backupsync.wire.auth import derive_key
+from backupsync.wire.frames import Rejected
+from backupsync.wire.messages import RefusalCode
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
@@ -60,6 +63,7 @@ from backupsync_aggregator.handlers.handshake import (
     ReceivedState,
 )
 from backupsync_aggregator.handlers.job_order import JobOrder, choose_grouping
+from backupsync_aggregator.handlers.optimizer_versions import OptimizerVersions
 from backupsync_aggregator.handlers.program_versions import ProgramVersions
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
@@ -176,6 +180,9 @@ class Service:
         self._weights = StartingWeights(spec, directory, self._source)
         self._program = ProgramVersions(
             progress, session=f"{launch.resumed_by or launch.uid}/{launch.resumes or 0}"
+        )
+        self._optimizer = OptimizerVersions(
+            is_expected=spec.has_program_optimizer, on_first=self._adopt_optimizer
         )
         self._schedule = SchedulePosition(spec, progress, launch.replay_file, self._current_batches)
         grouping = choose_grouping(spec, progress, replayed_header(launch) or earlier_header(launch))
@@ -326,6 +333,7 @@ class Service:
             self._weights.message,
             self._compare_program,
             lambda: self._program.is_fixed,
+            self._optimizer.compare,
             self._memory.on_schema,
             self._round.unchecked_start if isinstance(self._round, Round) else lambda _: None,
         )
@@ -424,6 +432,10 @@ class Service:
     def _compare_program(self, worker: str, files: Mapping[str, bytes | None]) -> None:
         self._warn(self._program.compare(worker, files))
 
+    def _adopt_optimizer(self, description: OptimizerDescription) -> None:
+        if self._executor.store is not None:  # the job has resumed with its checkpoint's optimizer
+            self._executor.store.adopt_optimizer(description)
+
     def _warn(self, remarks: Iterable[Remark]) -> None:
         for remark in remarks:
             if remark.reason == reasons.WRONG_DATA:
@@ -459,7 +471,10 @@ class Service:
 
         It starts from the first worker's model, `initial`, and from the weights in `checkpoint.from`, if any.
         """
-        store = self._stores.from_worker(initial.state)
+        optimizer = self._optimizer.description
+        if optimizer is None and self._spec.has_program_optimizer:
+            raise Rejected(RefusalCode.MALFORMED, "the worker has not described the program's optimizer")
+        store = self._stores.from_worker(initial.state, optimizer)
         self._initial_digest = initial.digest
         self._batches_per_epoch = initial.batches_per_epoch
         notices: list[Noticed | None] = []
@@ -473,7 +488,7 @@ class Service:
         self._schedule.configure(store, self._batches_per_epoch)
         self._check_volume(store, self._weights.file_bytes)
         if not has_optimizer_state:
-            sizes = file_sizes(self._spec, store.parameters.schema)
+            sizes = file_sizes(self._spec, store.parameters.schema, optimizer)
             self._saver.growth_after_first = sizes.checkpoint / sizes.first_checkpoint
         self._write_first_files(store)
         self._weights.begin(store.parameters.schema)
@@ -489,6 +504,7 @@ class Service:
         `starting_weights` is the size in bytes of a file of initial weights that is about to be written.
         """
         if self._saver.volume is not None:
+            self._saver.volume.program_optimizer = store.parameters.program_optimizer
             try:
                 self._saver.volume.check(store.parameters.schema, starting_weights)
             except NoSpace as error:
@@ -582,7 +598,7 @@ class Service:
             self._recorder.write(warning)
 
     def _train(self, store: Store) -> None:
-        self._memory.on_schema(store.parameters.schema)
+        self._memory.on_schema(store.parameters.schema, store.parameters.program_optimizer)
         store.fill()
         if self._unwritten_best is not None:
             store.begin_evaluation(self._unwritten_best.iteration)

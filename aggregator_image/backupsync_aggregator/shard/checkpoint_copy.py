@@ -34,8 +34,8 @@ class CopyServer:
         """
         match question:
             case shard.ListState():
-                tensors, scalars = self._copied.list_state()
-                self._reply(shard.Reply(number, tensors=tensors, scalars=scalars), None)
+                tensors, scalars, groups = self._copied.list_state()
+                self._reply(shard.Reply(number, tensors=tensors, scalars=scalars, groups=groups), None)
             case shard.Read():
                 self._reply(shard.Reply(number), self._copied.read(question))
             case shard.Save():

@@ -375,23 +375,25 @@ class PartServer:
             case shard.SquaredNorm():
                 return shard.Reply(number, squared_norm=self._state.squared_norm()), None
             case shard.ListState():
-                tensors, scalars = self._state.list_state()
-                return shard.Reply(number, tensors=tensors, scalars=scalars), None
-            case shard.Restore() | shard.ChangeRoles():
+                tensors, scalars, groups = self._state.list_state()
+                return shard.Reply(number, tensors=tensors, scalars=scalars, groups=groups), None
+            case shard.Restore() | shard.ChangeRoles() | shard.ChangeOptimizer():
                 return shard.Reply(number, error=self._replace_state(question)), None
             case shard.Ping():
                 return shard.Reply(number), None
 
-    def _replace_state(self, question: shard.Restore | shard.ChangeRoles) -> str:
+    def _replace_state(self, question: shard.Restore | shard.ChangeRoles | shard.ChangeOptimizer) -> str:
         """Rebuild the parameters and the optimizer state of this shard's part of the model.
 
-        `Restore` takes them from the tensors that the shard was sent, and `ChangeRoles` changes which tensors
-        are trainable or frozen. Returns the error message if that fails, and otherwise "".
+        `Restore` takes them from the tensors that the shard was sent, and the other two convert them.
+        Returns the error message if that fails, and otherwise "".
         """
         release_freed_memory()
         try:
             if isinstance(question, shard.Restore):
                 self._state.restore(question)
+            elif isinstance(question, shard.ChangeOptimizer):
+                self._state.change_optimizer(question)
             else:
                 self._awaited = None  # of an update that was called off, whose mean has the old layout
                 self._state.change_roles(question)

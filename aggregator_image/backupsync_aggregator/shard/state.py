@@ -37,7 +37,9 @@ from backupsync_aggregator.tensors.parallel import EarlyRead
 from backupsync_aggregator.tensors.update_plan import UpdatePlan
 
 _Scalars = dict[str, dict[str, object]]
-"""The optimizer state that is not tensors, by the position of its parameter."""
+"""The optimizer state that is not tensors, by the position of its parameter or group."""
+_Listing = tuple[tuple[TensorEntry, ...], _Scalars, _Scalars]
+"""The name, shape and dtype of each tensor, the parameters' other state, and the groups' state."""
 
 
 class CheckpointWriter:
@@ -85,15 +87,20 @@ class CopiedState:
     """A copy of a shard's parameters and optimizer state, to write a checkpoint while training goes on."""
 
     def __init__(
-        self, tensors: Mapping[str, torch.Tensor], scalars: _Scalars, writer: CheckpointWriter
+        self,
+        tensors: Mapping[str, torch.Tensor],
+        scalars: _Scalars,
+        groups: _Scalars,
+        writer: CheckpointWriter,
     ) -> None:
         self._tensors = copy_tensors(tensors)
         self._scalars = scalars
+        self._groups = groups
         self._writer = writer
 
-    def list_state(self) -> tuple[tuple[TensorEntry, ...], _Scalars]:
+    def list_state(self) -> _Listing:
         """Return the name, shape and dtype of each copied tensor, and the non-tensor optimizer state."""
-        return _entries_of(self._tensors), self._scalars
+        return _entries_of(self._tensors), self._scalars, self._groups
 
     def read(self, message: shard.Read) -> Buffer:
         """Return the requested byte range of one of the copied tensors, without copying it again."""
@@ -167,16 +174,21 @@ class ShardState:
     def change_roles(self, message: shard.ChangeRoles) -> None:
         """Convert the state after a change of which tensors are trained or frozen. Raises BackupSyncError."""
         self._readable = None
-        self._model = migrate_roles(self.model, Schema(message.schema), self._take_written())
+        self._model = migrate_roles(self.model, Schema(message.schema), self._take_written(), message.groups)
 
-    def list_state(self) -> tuple[tuple[TensorEntry, ...], _Scalars]:
+    def change_optimizer(self, message: shard.ChangeOptimizer) -> None:
+        """Continue with the edited optimizer of a resumed job. Raises BackupSyncError."""
+        self._readable = None
+        self.model.change_optimizer(message.optimizer)
+
+    def list_state(self) -> _Listing:
         """Return each tensor's name, shape and dtype (snapshots too), and the non-tensor optimizer state."""
         snapshots = [entry_of(key, torch.uint8, (len(data),)) for key, data in self._snapshots.items()]
-        return (*_entries_of(self._tensors()), *snapshots), self._scalars()
+        return (*_entries_of(self._tensors()), *snapshots), self._scalars(), self.model.group_state()
 
     def copy(self) -> CopiedState:
         """Return a copy of the shard's parameters and optimizer state, for a background checkpoint write."""
-        return CopiedState(self._tensors(), self._scalars(), self._writer)
+        return CopiedState(self._tensors(), self._scalars(), self.model.group_state(), self._writer)
 
     def read(self, message: shard.Read) -> Buffer:
         """Return the requested byte range of one of the shard's tensors or snapshots, without a copy."""

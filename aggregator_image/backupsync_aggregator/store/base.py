@@ -6,9 +6,11 @@ from collections.abc import Mapping
 
 import torch
 
+from backupsync.errors import CheckpointError
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer, Rejected
 from backupsync.wire.messages import RefusalCode, Roles, TensorEntry
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema, union
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import State
@@ -19,6 +21,7 @@ from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.flat_storage import DTYPES, copy_in
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate
+from backupsync_aggregator.tensors.optimizer_trial import state_mismatch
 
 
 class StoreBase(ABC):
@@ -39,6 +42,25 @@ class StoreBase(ABC):
     @abstractmethod
     def _migrate(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
         """Convert the parameters and optimizer state to `schema`. `added` has its new buffers."""
+
+    @abstractmethod
+    def _change_optimizer(self, program_optimizer: OptimizerDescription) -> None:
+        """Build the optimizer and the schedule from another description, and keep their state."""
+
+    def adopt_optimizer(self, program_optimizer: OptimizerDescription) -> None:
+        """Continue a resumed job with its workers' optimizer, which may have been edited.
+
+        Raises CheckpointError if the saved state does not fit it.
+        """
+        saved = self.parameters.program_optimizer
+        if saved is None or saved == program_optimizer:
+            return
+        if why := state_mismatch(saved, program_optimizer, self.parameters.schema.trainable):
+            raise CheckpointError(
+                f"checkpoint: does not fit what Program.optimizer now returns: {why}; undo that change, or "
+                "start a new job whose spec.checkpoint.from takes the weights"
+            )
+        self._change_optimizer(program_optimizer)
 
     def prepare(self, update: Apply) -> Prepared:  # noqa: ARG002
         """Have the parameter shards average an update's gradients, without stepping the optimizer yet.

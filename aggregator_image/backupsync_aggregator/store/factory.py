@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from backupsync.spec import JobSpec
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import SavedState
@@ -26,14 +27,14 @@ class StoreFactory(NamedTuple):
     threads: int
     shards: ShardPlacement | None
 
-    def from_worker(self, state: InitialState) -> Store:
+    def from_worker(self, state: InitialState, program_optimizer: OptimizerDescription | None) -> Store:
         """Create a new job's parameter store from the initial model that a worker has sent.
 
         Raises BackupSyncError if the manifest does not fit the model.
         """
         if self.shards is None:
-            return InProcessStore.from_worker(state, self.spec, self.saver, self.threads)
-        return ShardedStore.from_worker(state, self.spec, self.shards, self.saver)
+            return InProcessStore.from_worker(state, self.spec, program_optimizer, self.saver, self.threads)
+        return ShardedStore.from_worker(state, self.spec, program_optimizer, self.shards, self.saver)
 
     def from_checkpoint(self, loaded: LoadedCheckpoint) -> Store:
         """Create the parameter store of a job that resumes from a checkpoint."""

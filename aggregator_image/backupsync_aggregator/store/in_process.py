@@ -12,6 +12,7 @@ from backupsync.spec import JobSpec
 from backupsync.trace import Noticed
 from backupsync.wire.frames import Rejected
 from backupsync.wire.messages import RefusalCode
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.model_change_migration import (
     migrate_roles,
@@ -56,13 +57,20 @@ class InProcessStore(StoreBase):
             self.gradients.buffers_of_stale = lambda: self.parameters.buffers
 
     @classmethod
-    def from_worker(cls, state: InitialState, spec: JobSpec, saver: Saver, threads: int) -> Self:
+    def from_worker(
+        cls,
+        state: InitialState,
+        spec: JobSpec,
+        program_optimizer: OptimizerDescription | None,
+        saver: Saver,
+        threads: int,
+    ) -> Self:
         """Create a store from a worker's model. Raises BackupSyncError if the manifest does not fit it.
 
         `saver` writes the checkpoints, and `threads` is the number of CPU threads for gradients and updates.
         """
         try:
-            model = ModelState.initial(state.schema, spec, state.moving, state.frozen)
+            model = ModelState.initial(state.schema, spec, state.moving, state.frozen, program_optimizer)
         except (BackupSyncError, MemoryError):
             raise
         except Exception as error:
@@ -107,6 +115,9 @@ class InProcessStore(StoreBase):
         if self.parameters.shared_memory is not None:
             model.share()
         self.parameters = model
+
+    def _change_optimizer(self, program_optimizer: OptimizerDescription) -> None:
+        self.parameters.change_optimizer(program_optimizer)
 
     def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the parameter bytes to send a worker for evaluation: the EMA's, if there is one.

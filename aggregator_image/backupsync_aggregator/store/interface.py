@@ -10,6 +10,7 @@ from typing import Protocol
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import Buffers, Chunk, Commit, Roles
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.checkpoints.tensor_files import Tensors
@@ -88,6 +89,14 @@ class PublishedParameters(Protocol):
 
     schema: Schema
     updates: int
+
+    @property
+    def optimizer(self) -> OptimizerDescription:
+        """The optimizer that updates the parameters, whether the manifest or the program defines it."""
+
+    @property
+    def program_optimizer(self) -> OptimizerDescription | None:
+        """The same if the program defines it, and otherwise None."""
 
     @property
     def quantized(self) -> QuantizedParameters | None:
@@ -169,6 +178,9 @@ class ParameterStore(Protocol):
         `added` has the initial bytes of new buffers. Returns whether the job's schema has changed. Raises
         Rejected if the tensors do not match the job's model.
         """
+
+    def adopt_optimizer(self, program_optimizer: OptimizerDescription) -> None:
+        """Continue with the workers' optimizer. Raises CheckpointError if the saved state does not fit it."""
 
     def save(self, iteration: int) -> bool:
         """Write a checkpoint; return whether that succeeded.

@@ -15,12 +15,13 @@ from backupsync.memory_needs import MEBIBYTE, MemoryNeeds, ServerRole, server_te
 from backupsync.spec import JobSpec
 from backupsync.spec.pods import list_at, value_at
 from backupsync.spec.store_urls import is_store_url
-from backupsync.spec.training import steps_elementwise
 from backupsync.wire.messages import TensorEntry
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import ITEM_BYTES, Schema, elements
 from backupsync_aggregator.checkpoints.file_sizes import optimizer_state_bytes
 from backupsync_aggregator.checkpoints.serialization import state_dtype
 from backupsync_aggregator.store.sharded_model import divide
+from backupsync_aggregator.tensors.job_optimizer import job_optimizer, only_elementwise
 
 CPU_PROCESS_BYTES: Final = 192 * MEBIBYTE
 """The memory assumed for an aggregator or shard process before it holds a model, with torch's CPU build: the
@@ -126,25 +127,32 @@ class _Sizes:
         return received + self.state + self.parameters
 
 
-def estimate_memory(spec: JobSpec, schema: Schema, workers: int, mirrors_per_shard: int = 1) -> MemoryNeeds:
+def estimate_memory(
+    spec: JobSpec,
+    schema: Schema,
+    workers: int,
+    mirrors_per_shard: int = 1,
+    program_optimizer: OptimizerDescription | None = None,
+) -> MemoryNeeds:
     """Estimate the peak memory of the aggregator's pod and of each shard's pod, for this model.
 
     `schema` lists the model's tensors, and `workers` includes the backup workers. `mirrors_per_shard` is the
     most standby copies of other shards' parameters that one shard holds. The estimate covers writing a
     checkpoint and replacing a shard.
     """
-    optimizer_bytes = _optimizer_bytes_per_element(spec, schema)
-    whole = _sizes(spec, schema, workers, optimizer_bytes)
+    optimizer = job_optimizer(spec, schema, program_optimizer)
+    optimizer_bytes = _optimizer_bytes_per_element(spec, schema, program_optimizer)
+    whole = _sizes(spec, schema, workers, optimizer, optimizer_bytes)
     shards = spec.aggregation.shard_replicas
     aggregator = _aggregator_peak(spec, schema, whole, workers)
     if not shards:
         return MemoryNeeds(
             aggregator_mebibytes=_with_process(spec, aggregator), is_tiny=aggregator <= TINY_BYTES
         )
-    partition = divide(spec, schema, shards, allow_empty=True)
-    parts = [_sizes(spec, part, workers, optimizer_bytes) for part in partition.parts]
+    partition = divide(optimizer, schema, shards, allow_empty=True)
+    parts = [_sizes(spec, part, workers, optimizer, optimizer_bytes) for part in partition.parts]
     shard = _shard_peak(spec, parts, mirrors_per_shard)
-    step_reserve = _step_reserve(spec, parts)
+    step_reserve = _step_reserve(spec, parts) if only_elementwise(optimizer) else 0
     return MemoryNeeds(
         aggregator_mebibytes=_with_process(spec, aggregator, 2 * TRANSFER_BUFFER_BYTES),
         shard_mebibytes=_with_process(spec, shard, TRANSFER_BUFFER_BYTES + step_reserve),
@@ -153,7 +161,9 @@ def estimate_memory(spec: JobSpec, schema: Schema, workers: int, mirrors_per_sha
     )
 
 
-def copy_fits(spec: JobSpec, schema: Schema, workers: int) -> bool:
+def copy_fits(
+    spec: JobSpec, schema: Schema, workers: int, program_optimizer: OptimizerDescription | None = None
+) -> bool:
     """Return whether the job's estimated peak memory leaves room to write checkpoints in the background.
 
     That needs a copy of the weights and optimizer state. Shards that keep standby copies of each other always
@@ -165,13 +175,14 @@ def copy_fits(spec: JobSpec, schema: Schema, workers: int) -> bool:
         return True
     if schema.section_bytes(schema.frozen) <= schema.section_bytes(schema.moving):
         return False
-    optimizer_bytes = _optimizer_bytes_per_element(spec, schema)
+    optimizer = job_optimizer(spec, schema, program_optimizer)
+    optimizer_bytes = _optimizer_bytes_per_element(spec, schema, program_optimizer)
     if not shards:
-        whole = _sizes(spec, schema, workers, optimizer_bytes)
+        whole = _sizes(spec, schema, workers, optimizer, optimizer_bytes)
         buffers = workers * schema.section_bytes(schema.buffer_section)
         return whole.background_checkpoint + buffers <= _loading_in_process(whole)
-    partition = divide(spec, schema, shards, allow_empty=True)
-    parts = [_sizes(spec, part, workers, optimizer_bytes) for part in partition.parts]
+    partition = divide(optimizer, schema, shards, allow_empty=True)
+    parts = [_sizes(spec, part, workers, optimizer, optimizer_bytes) for part in partition.parts]
     return all(part.background_checkpoint <= part.loading for part in parts)
 
 
@@ -224,8 +235,6 @@ def _shard_peak(spec: JobSpec, parts: list[_Sizes], mirrors_per_shard: int) -> i
 
 
 def _step_reserve(spec: JobSpec, parts: list[_Sizes]) -> int:
-    if not steps_elementwise(spec.central_optimizer):
-        return 0
     if spec.has_mirrors:
         return PIECEWISE_STEP_BYTES
     # The peak includes a checkpoint's copies, which are freed before the next step.
@@ -233,7 +242,13 @@ def _step_reserve(spec: JobSpec, parts: list[_Sizes]) -> int:
     return max(0, PIECEWISE_STEP_BYTES - largest.checkpoint_copies)
 
 
-def _sizes(spec: JobSpec, schema: Schema, workers: int, optimizer_bytes: Mapping[str, float]) -> _Sizes:
+def _sizes(
+    spec: JobSpec,
+    schema: Schema,
+    workers: int,
+    optimizer: OptimizerDescription,
+    optimizer_bytes: Mapping[str, float],
+) -> _Sizes:
     wire = spec.aggregation.wire
     parameters = schema.section_bytes(schema.moving)
     gradient = schema.gradient_elements * schema.gradient_item_bytes(wire)
@@ -242,7 +257,8 @@ def _sizes(spec: JobSpec, schema: Schema, workers: int, optimizer_bytes: Mapping
     stepped = schema.trainable
     has_average = spec.training.ema_decay is not None
     largest_tensor = max((_master_bytes([entry]) for entry in stepped), default=0)
-    whole_tensor_copies = 0 if steps_elementwise(spec.central_optimizer) else _WHOLE_TENSOR_COPIES
+    whole_tensor_copies = 0 if only_elementwise(optimizer) else _WHOLE_TENSOR_COPIES
+    kept_mean = _master_bytes(stepped) if optimizer.couples_tensors else 0
     return _Sizes(
         parameters=parameters,
         frozen=schema.section_bytes(schema.frozen),
@@ -254,7 +270,7 @@ def _sizes(spec: JobSpec, schema: Schema, workers: int, optimizer_bytes: Mapping
         optimizer=round(sum(elements(entry) * optimizer_bytes[entry.name] for entry in stepped)),
         moving_average=_master_bytes(stepped) if has_average else 0,
         evaluated=parameters * (has_average + bool(spec.watched)),
-        step_temporaries=whole_tensor_copies * largest_tensor,
+        step_temporaries=whole_tensor_copies * largest_tensor + kept_mean,
     )
 
 
@@ -262,12 +278,14 @@ def _master_bytes(entries: Iterable[TensorEntry]) -> int:
     return sum(elements(entry) * state_dtype(entry).itemsize for entry in entries)
 
 
-def _optimizer_bytes_per_element(spec: JobSpec, schema: Schema) -> dict[str, float]:
+def _optimizer_bytes_per_element(
+    spec: JobSpec, schema: Schema, program_optimizer: OptimizerDescription | None
+) -> dict[str, float]:
     """Return the bytes of optimizer state per element of each trainable tensor, by name.
 
     The same ratio holds for a shard's slice of the tensor.
     """
-    sizes = optimizer_state_bytes(spec, schema)
+    sizes = optimizer_state_bytes(spec, schema, program_optimizer)
     return {entry.name: sizes[entry.name] / max(1, elements(entry)) for entry in schema.trainable}
 
 

@@ -20,10 +20,12 @@ from backupsync.checkpoints.shard_files import SHARDED_FORMAT, StoredPiece, Stor
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import TensorEntry
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.partition import Partition
 from backupsync.wire.schema import chunks
 from backupsync_aggregator.checkpoints.directory import NO_SPACE_ERRORS
 from backupsync_aggregator.checkpoints.serialization import (
+    GROUP_STATE,
     QUANTIZED,
     CheckpointContents,
     SavedState,
@@ -31,6 +33,7 @@ from backupsync_aggregator.checkpoints.serialization import (
     saved_tensor,
     state_dtype,
     state_key,
+    with_optimizer_state,
 )
 from backupsync_aggregator.checkpoints.tensor_files import DTYPES as STORED_DTYPES
 from backupsync_aggregator.checkpoints.tensor_files import StreamedTensor, bytes_of, entry_of
@@ -46,6 +49,7 @@ from backupsync_aggregator.store.shard_transfer import (
     whole,
 )
 from backupsync_aggregator.tensors.flat_storage import DTYPES, copy_in
+from backupsync_aggregator.tensors.job_optimizer import only_from_torch
 
 _log = logging.getLogger(__name__)
 
@@ -110,7 +114,12 @@ class ShardCheckpoints:
             self._scatter_section(writer, QUANTIZED, bytes_of(tensors[QUANTIZED]))
         scalars = self._scatter_optimizer(writer, saved)
         updates = saved.document["updates"]
-        documents = map(partial(build_document, spec), self._partition.parts, repeat(updates), scalars)
+        optimizer = saved.program_optimizer
+        groups = saved.document.get(GROUP_STATE, {})
+        documents = (
+            with_optimizer_state(build_document(spec, part, optimizer, updates), part_scalars, groups)
+            for part, part_scalars in zip(self._partition.parts, scalars, strict=True)
+        )
         dtype = self._schema.wire_for(spec.aggregation.wire).dtype
         require_success(self._parts.ask_all(map(shard.Restore, documents, repeat(dtype))))
 
@@ -141,7 +150,8 @@ class ShardCheckpoints:
         for slot in schema.frozen:
             key = state_key(slot.entry)
             remote[key] = self._remote(key, slot.entry)
-        optimizer, scalars = self._gather_optimizer(parts.ask_all(repeat(shard.ListState())))
+        listed = parts.ask_all(repeat(shard.ListState()))
+        optimizer, scalars = self._gather_optimizer(listed)
         remote |= optimizer
         if spec.aggregation.wire.compresses:
             ranges = [
@@ -149,7 +159,9 @@ class ShardCheckpoints:
                 buffer_section,
             ]
             remote[QUANTIZED] = _RemoteTensor(torch.uint8, (schema.section_bytes(schema.moving),), ranges)
-        document = {**own.document, "optimizer_scalars": scalars}
+        document = with_optimizer_state(
+            own.document, scalars, self._gather_groups(own.program_optimizer, listed)
+        )
         if digests := self._write_on_shards(folder, copied):
             return self._index(remote, document, digests)
         # One read for all tensors, so that each small one does not wait for a busy shard in turn.
@@ -162,6 +174,23 @@ class ShardCheckpoints:
             for key, tensor in remote.items()
         }
         return CheckpointContents(document, streamed)
+
+    def group_state(self, program_optimizer: OptimizerDescription | None) -> dict[str, dict[str, Any]]:
+        """Return the state that the shards' optimizers keep in their parameter groups."""
+        if program_optimizer is None or only_from_torch(program_optimizer):
+            return {}
+        return self._gather_groups(program_optimizer, self._parts.ask_all(repeat(shard.ListState())))
+
+    def _gather_groups(
+        self, program_optimizer: OptimizerDescription | None, listed: Sequence[shard.Reply]
+    ) -> dict[str, dict[str, Any]]:
+        """Take each group's state from a shard that trains one of its tensors, or else from any."""
+        states = {index: values for reply in listed for index, values in reply.groups.items()}
+        for index, group in enumerate(program_optimizer.groups if program_optimizer else ()):
+            for reply, trained in zip(listed, self._positions, strict=True):
+                if str(index) in reply.groups and not trained.keys().isdisjoint(group.parameters):
+                    states[str(index)] = reply.groups[str(index)]
+        return states
 
     def _write_on_shards(self, folder: str, copied: CopiedParts | None) -> dict[str, str]:
         """Make each shard write its checkpoint file; return the digests by file name, or {} if any cannot.

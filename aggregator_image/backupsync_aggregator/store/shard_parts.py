@@ -156,11 +156,11 @@ class ShardParts:
     def ask(self, index: int, question: shard.Question) -> PendingAnswer:
         """Send a request to the shard that serves part `index` of the model, without awaiting its reply.
 
-        A `ChangeRoles` request, which changes the list of trainable tensors, also goes to the part's standby
-        copies.
+        A request that changes the trainable tensors or the optimizer also goes to the part's standby copies.
         """
         part = self.all[index]
-        asked = part.holders if isinstance(question, shard.ChangeRoles) else [part.primary]
+        is_change = isinstance(question, shard.ChangeRoles | shard.ChangeOptimizer)
+        asked = part.holders if is_change else [part.primary]
         return PendingAnswer(part, question, {link: self.links.ask(link, index, question) for link in asked})
 
     def wait(self, pending: PendingAnswer) -> tuple[shard.Reply, Buffer]:

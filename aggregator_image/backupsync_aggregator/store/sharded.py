@@ -18,6 +18,7 @@ from backupsync.spec import JobSpec
 from backupsync.trace import Noticed
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.schema import Schema, Slot
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import SavedState, build_document, state_key
@@ -82,13 +83,22 @@ class ShardedStore(StoreBase):
         self.parameters = ShardedModel(self._parts, saved)
         spec = saved.spec
         self.spec = spec
-        self.rate = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps)
+        self.rate = LearningRate(
+            spec.training, spec.reference_workers, spec.aggregation.steps, saved.program_optimizer
+        )
         self.shards = WorkerConnections(self._parts, self.parameters)
         self._probe: _NoiseProbe | None = None
         self._updated_at: float | None = None
 
     @classmethod
-    def from_worker(cls, state: InitialState, spec: JobSpec, placement: ShardPlacement, saver: Saver) -> Self:
+    def from_worker(
+        cls,
+        state: InitialState,
+        spec: JobSpec,
+        program_optimizer: OptimizerDescription | None,
+        placement: ShardPlacement,
+        saver: Saver,
+    ) -> Self:
         """Create a new job's sharded parameter store from the initial model that a worker has sent.
 
         Raises ManifestError if the manifest does not fit the model.
@@ -99,7 +109,7 @@ class ShardedStore(StoreBase):
             refuse_infinite(
                 [entry.name for entry in schema.trainable if tensors[state_key(entry)].isinf().any()], spec
             )
-        saved = SavedState(spec, schema, build_document(spec, schema, 0, {}), tensors)
+        saved = SavedState(spec, schema, build_document(spec, schema, program_optimizer, 0), tensors)
         return cls(saved, placement, saver)
 
     def fill(self) -> None:
@@ -217,6 +227,10 @@ class ShardedStore(StoreBase):
     def _migrate(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
         self.parameters.change_roles(schema, added)
         self.shards.renew_all()
+
+    def _change_optimizer(self, program_optimizer: OptimizerDescription) -> None:
+        self.rate.change_optimizer(program_optimizer)
+        self.parameters.change_optimizer(program_optimizer)
 
     def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the bytes of the model's buffers for a worker to evaluate; the shards send it the rest.

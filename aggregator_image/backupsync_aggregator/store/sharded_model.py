@@ -5,16 +5,18 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, count
+from itertools import chain, count, repeat
 
 import torch
 
-from backupsync.optim.optimizer import sliceable
+from backupsync.errors import BackupSyncError
+from backupsync.runtime.exit_codes import COUPLES_TENSORS
 from backupsync.runtime.malloc_tuning import release_freed_memory
-from backupsync.spec import JobSpec, ManifestError, Problem
+from backupsync.spec import ManifestError, Problem
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import TensorEntry
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.partition import Partition, Piece, assign_owners
 from backupsync.wire.schema import Schema, Section, without_program_state
 from backupsync_aggregator.checkpoints.model_change_migration import cast_to_state
@@ -39,6 +41,7 @@ from backupsync_aggregator.store.shard_transfer import (
 )
 from backupsync_aggregator.tensors.buffer_mean import BufferState
 from backupsync_aggregator.tensors.flat_storage import DTYPES, copy_in, slot_view
+from backupsync_aggregator.tensors.job_optimizer import class_path, job_optimizer, stepped_whole
 from backupsync_aggregator.tensors.training_spec_checks import check_training
 
 _SNAPSHOTS = count()
@@ -130,15 +133,22 @@ class ShardedModel:
         self.spec = saved.spec
         self.schema = saved.schema
         check_training(self.spec.training, self.schema, self.spec.aggregation.outer_optimizer)
+        self.program_optimizer = saved.program_optimizer
+        _refuse_coupled(self.optimizer, parts.count)
         self.updates: int = saved.document["updates"]
         self.frozen_digest = b""
         self._earlier_schemas = tuple(saved.document.get("earlier_schemas", ()))
         self._parts = parts
-        self.partition = divide(self.spec, self.schema, parts.count, allow_empty=parts.links.is_auto)
+        self.partition = divide(self.optimizer, self.schema, parts.count, allow_empty=parts.links.is_auto)
         self.state = ShardCheckpoints(parts, self.partition)
         """Moves tensors between the aggregator and the shards, and saves and loads the shards'
         checkpoints."""
         self._set_buffers({})
+
+    @property
+    def optimizer(self) -> OptimizerDescription:
+        """The optimizer that the shards run."""
+        return job_optimizer(self.spec, self.schema, self.program_optimizer)
 
     @property
     def averaged(self) -> bool:
@@ -208,7 +218,9 @@ class ShardedModel:
 
     def _own_state(self) -> SavedState:
         """Return a copy of what the aggregator adds to a checkpoint: the model's buffers and metadata."""
-        document = build_document(self.spec, self.schema, self.updates, {}, self._earlier_schemas)
+        document = build_document(
+            self.spec, self.schema, self.program_optimizer, self.updates, self._earlier_schemas
+        )
         buffers = dict(zip(map(state_key, self.schema.buffers), self.buffers.tensors(), strict=True))
         return SavedState(self.spec, self.schema, document, copy_tensors(buffers))
 
@@ -226,6 +238,7 @@ class ShardedModel:
             for entry in schema.buffers
             if entry.name not in values
         }
+        groups = self.state.group_state(self.program_optimizer)
         self._earlier_schemas += (self.schema.hash.hex(),)
         self.partition = Partition(schema, self.partition.owners, self._parts.count)
         self.schema = schema
@@ -234,8 +247,16 @@ class ShardedModel:
         for entry in schema.trainable:
             if entry.name in values:
                 self.state.scatter(writer, state_key(entry), entry, values[entry.name])
-        require_success(self._parts.ask_all(shard.ChangeRoles(part.entries) for part in self.partition.parts))
+        require_success(
+            self._parts.ask_all(shard.ChangeRoles(part.entries, groups) for part in self.partition.parts)
+        )
         self._set_buffers(values)
+
+    def change_optimizer(self, program_optimizer: OptimizerDescription) -> None:
+        """Switch all shards to an edited optimizer, for which `state_mismatch` has found nothing."""
+        _refuse_coupled(program_optimizer, self._parts.count)
+        require_success(self._parts.ask_all(repeat(shard.ChangeOptimizer(program_optimizer))))
+        self.program_optimizer = program_optimizer
 
     def _set_buffers(self, values: Mapping[str, torch.Tensor]) -> None:
         zeros = torch.zeros(self.schema.section_bytes(self.schema.buffer_slots), dtype=torch.uint8)
@@ -246,12 +267,27 @@ class ShardedModel:
         self.publish_buffers()
 
 
-def divide(spec: JobSpec, schema: Schema, shards: int, *, allow_empty: bool = False) -> Partition:
+def _refuse_coupled(optimizer: OptimizerDescription, shards: int) -> None:
+    if optimizer.couples_tensors:
+        classes = ", ".join(map(class_path, optimizer.optimizers))
+        raise BackupSyncError(
+            f"spec.aggregation.shards = {shards}: {COUPLES_TENSORS} ({classes}), so one process must step "
+            "all of them; remove shards and mirrorShards"
+        )
+
+
+def divide(
+    optimizer: OptimizerDescription, schema: Schema, shards: int, *, allow_empty: bool = False
+) -> Partition:
     """Decide which of the model's parameters, or slices of them, each parameter server shard holds.
 
     Unless `allow_empty`, raises ManifestError if a shard would get none.
     """
-    can_slice = partial(sliceable, spec.central_optimizer)
+    whole = stepped_whole(optimizer)
+
+    def can_slice(entry: TensorEntry) -> bool:
+        return entry.name not in whole
+
     assign = partial(assign_owners, schema, can_slice=can_slice)
 
     def fits(count: int) -> bool:

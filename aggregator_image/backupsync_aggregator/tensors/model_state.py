@@ -12,14 +12,16 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
 import torch
 
-from backupsync.errors import BackupSyncError
+from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.gradient_noise import NoiseSample
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import Buffer
 from backupsync.wire.messages import GroupValues
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.quantization import delta_form
 from backupsync.wire.schema import Schema, Slot
 from backupsync.wire.shared_memory import SharedMemory
@@ -38,8 +40,15 @@ from backupsync_aggregator.tensors.gradient_mean import (
     ScratchBuffer,
     WeightedGradient,
 )
+from backupsync_aggregator.tensors.job_optimizer import job_optimizer, only_from_torch
 from backupsync_aggregator.tensors.learning_rate import LearningRate
-from backupsync_aggregator.tensors.optimizer_step import OptimizerPiece, PiecewiseOptimizer, Scalar, Scalars
+from backupsync_aggregator.tensors.optimizer_step import (
+    OptimizerPiece,
+    PiecewiseOptimizer,
+    Scalars,
+    states_by_position,
+)
+from backupsync_aggregator.tensors.optimizer_trial import trial_states
 from backupsync_aggregator.tensors.parallel import EarlyRead, run_in_order
 from backupsync_aggregator.tensors.training_spec_checks import check_training, refuse_infinite
 from backupsync_aggregator.tensors.update_plan import UpdatePlan, needs_norm, plan_update, record_noise
@@ -73,7 +82,14 @@ class ModelState:
     workers stay unchanged for as long as anything refers to them.
     """
 
-    def __init__(self, schema: Schema, spec: JobSpec, moving: Buffer, frozen: Buffer) -> None:
+    def __init__(
+        self,
+        schema: Schema,
+        spec: JobSpec,
+        moving: Buffer,
+        frozen: Buffer,
+        program_optimizer: OptimizerDescription | None,
+    ) -> None:
         if not spec.aggregation.shard_replicas:  # a shard has only slices; its aggregator checks the model
             check_training(spec.training, schema, spec.aggregation.outer_optimizer)
         self._local = spec.aggregation.steps > 1
@@ -81,6 +97,8 @@ class ModelState:
         the learning-rate schedule and clip, and send parameter differences instead of gradients."""
         self.schema = schema
         self.spec = spec
+        self.program_optimizer = program_optimizer
+        self.optimizer = job_optimizer(spec, schema, program_optimizer)
         self.earlier_schemas: tuple[str, ...] = ()
         """The hashes (hex) of the model's earlier schemas (tensor lists), from before changes such as
         freezing or unfreezing a tensor. Workers may still join with them, because a new worker builds the
@@ -99,8 +117,10 @@ class ModelState:
         self.average = self._store() if spec.training.ema_decay is not None else None
         if self.average is not None:
             self.average.copy_from(self.masters)
-        self._stepper = PiecewiseOptimizer(spec.central_optimizer, schema.trainable, self.masters)
-        self.rate = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps)
+        self._stepper = PiecewiseOptimizer(self.optimizer, schema.trainable, self.masters)
+        self.rate = LearningRate(
+            spec.training, spec.reference_workers, spec.aggregation.steps, program_optimizer
+        )
         self._memory = PagePool(self._split + len(self.buffers.section))
         self._scratch: list[ScratchBuffer] = []
         """The reusable memory in which the mean gradient is computed piece by piece, one buffer for each
@@ -112,7 +132,14 @@ class ModelState:
         are sent compressed."""
 
     @classmethod
-    def initial(cls, schema: Schema, spec: JobSpec, moving: Buffer, frozen: Buffer) -> "ModelState":
+    def initial(
+        cls,
+        schema: Schema,
+        spec: JobSpec,
+        moving: Buffer,
+        frozen: Buffer,
+        program_optimizer: OptimizerDescription | None = None,
+    ) -> "ModelState":
         """Create the state from the bytes of a model's trainable tensors and buffers, and of its frozen ones.
 
         Raises ManifestError for an invalid optimizer, group or schedule, and BackupSyncError for a section of
@@ -125,7 +152,7 @@ class ModelState:
                 raise BackupSyncError(
                     f"the model's initial {name} tensors have {size} bytes, expected {wanted}"
                 )
-        state = cls(schema, spec, moving, frozen)
+        state = cls(schema, spec, moving, frozen, program_optimizer)
         if state._local or spec.aggregation.wire.compresses:
             refuse_infinite(state.masters.infinite(), spec)
         return state
@@ -263,23 +290,45 @@ class ModelState:
             self._stepper.set(plan.groups)
         decay = self._decay()
         masks = self.averaged and self._masks
+        is_coupled = self.optimizer.couples_tensors
 
-        def change(step: OptimizerPiece, scratch: ScratchBuffer) -> None:
+        def apply(step: OptimizerPiece, scratch: ScratchBuffer) -> None:
             if written:
                 step.overwrite(written)
-            step.apply(mean.take(step.piece.parts, scratch))
+            self._stepper.apply(step, mean.take(step.piece.parts, scratch))
+
+        def change(step: OptimizerPiece, scratch: ScratchBuffer) -> None:
+            if not is_coupled:
+                apply(step, scratch)
             if self.average is not None:
                 self.average.lerp_piece(self.masters, 1 - decay, step.piece, masks=masks)
 
         self._use_dtype_of(mean)
+        if is_coupled:  # the first pass moves the weights into memory that no worker reads
+            self._publish_next(apply, threads or self.threads)
+            self._stepper.step_coupled()
         self._publish_next(change, threads or self.threads, rescaled, reads)
         self.updates += 1
         if self.quantized is not None:
             self.quantized.follow(self._published)
 
-    def optimizer_state(self) -> tuple[dict[str, torch.Tensor], dict[str, dict[str, Scalar]]]:
+    def optimizer_state(self) -> tuple[dict[str, torch.Tensor], dict[str, dict[str, Any]]]:
         """Return the optimizer's tensors and its other state for a checkpoint, both by parameter index."""
         return self._stepper.state()
+
+    def group_state(self) -> dict[str, dict[str, Any]]:
+        """Return the state that the optimizer keeps in its parameter groups, by the group's index."""
+        return self._stepper.group_state()
+
+    def change_optimizer(self, program_optimizer: OptimizerDescription) -> None:
+        """Continue with an edited optimizer, for which `state_mismatch` has found nothing."""
+        self.rate.change_optimizer(program_optimizer)
+        named, scalars = self.optimizer_state()
+        groups = self.group_state()
+        self.program_optimizer = program_optimizer
+        self.optimizer = program_optimizer
+        self._stepper.build(program_optimizer)
+        self._stepper.restore(named, scalars, groups)
 
     def restore(
         self,
@@ -287,20 +336,35 @@ class ModelState:
         named: Mapping[str, torch.Tensor],
         scalars: Scalars,
         quantized: Buffer | None = None,
+        groups: Scalars | None = None,
     ) -> None:
         """Restore a checkpoint's update count and optimizer state, and make the weights available to workers.
 
-        `named` and `scalars` are the two results of `optimizer_state`. `quantized` is the saved copy of the
-        quantized parameters that the workers hold, if any. Raises CheckpointError if the configured optimizer
-        needs a different state.
+        `named` and `scalars` are the two results of `optimizer_state`, and `groups` is that of `group_state`.
+        `quantized` is the saved copy of the quantized parameters that the workers hold, if any. Raises
+        CheckpointError if the manifest's optimizer needs a different state.
         """
-        if not self._local:  # a momentum schedule determines which state exists
-            self._stepper.set(self.rate.at(0, 1).groups)
-        self._stepper.restore(named, scalars)
+        if self.program_optimizer is None:
+            self._check_keys(states_by_position(named, scalars))
+        if not only_from_torch(self.optimizer):  # its constructor may copy the weights, which are new
+            self._stepper.build(self.optimizer)
+        self._stepper.restore(named, scalars, groups or {})
         self.updates = updates
         self.rate.updates = updates
         self._publish_next()
         self.quantized = self._quantize(quantized)
+
+    def _check_keys(self, states: Mapping[int, Mapping[str, Any]]) -> None:
+        scheduled = () if self._local else self.rate.at(0, 1).groups  # a scheduled momentum needs state
+        for position, needed in enumerate(
+            trial_states(self.optimizer, self.schema.trainable, scheduled) or ()
+        ):
+            if position in states and states[position].keys() != needed.keys():
+                raise CheckpointError(
+                    f"checkpoint: the saved optimizer state has the keys {sorted(states[position])}, but "
+                    f"spec.training.optimizer now needs {sorted(needed)}: restore its original arguments, "
+                    "or set spec.checkpoint.path to a new directory to start from scratch"
+                )
 
     def _quantize(self, kept: Buffer | None) -> QuantizedParameters | None:
         wire = self.spec.aggregation.wire

@@ -6,26 +6,59 @@ from typing import Any
 
 import torch
 
-from backupsync.errors import CheckpointError
-from backupsync.optim.optimizer import Group, assign_groups, build, needed_keys, step
-from backupsync.spec import OptimizerSpec
-from backupsync.spec.training import steps_elementwise
+from backupsync.optim.described import build_described
+from backupsync.optim.plain_values import flat_state, from_plain, from_plain_settings, nested_state, to_plain
 from backupsync.wire.messages import TensorEntry
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.flat_storage import MasterWeights, Part, Piece
+from backupsync_aggregator.tensors.job_optimizer import is_from_torch, only_elementwise
 
-Scalar = bool | int | float | str | None
-_Stepped = tuple[torch.optim.Optimizer, torch.Tensor]
-"""A torch optimizer, and the tensor or slice of a tensor that it steps."""
-Scalars = Mapping[str, Mapping[str, Scalar]]
+Scalars = Mapping[str, Mapping[str, Any]]
+"""The optimizer's state that is not tensors, as plain values, by the index of a parameter or of a group."""
 
 
-@dataclass(frozen=True, eq=False, slots=True)
+class _BuiltOptimizer:
+    """The job's optimizers, built for some of the master weights."""
+
+    def __init__(self, description: OptimizerDescription, members: Sequence[Sequence[torch.Tensor]]) -> None:
+        self._keeps_gradients = description.couples_tensors
+        """Whether gradients wait for those of other pieces, and so must leave the scratch memory."""
+        self._parameters: dict[torch.Tensor, torch.Tensor] = {}
+        """For each master weight that is in a group, the tensor that the optimizer holds."""
+        for group, tensors in zip(description.groups, members, strict=True):
+            is_direct = is_from_torch(description.optimizers[group.optimizer])
+            self._parameters |= {one: one if is_direct else torch.nn.Parameter(one) for one in tensors}
+        held = [[self._parameters[tensor] for tensor in tensors] for tensors in members]
+        self._optimizer = build_described(description, held)
+        self.groups = self._optimizer.param_groups
+        self.step = self._optimizer.step
+
+    def give(self, tensor: torch.Tensor, gradient: torch.Tensor | None) -> None:
+        """Set a master weight's gradient for the next step."""
+        parameter = self._parameters.get(tensor)
+        if parameter is None:
+            return
+        if parameter is not tensor:
+            parameter.data = tensor  # the master weights move
+        if gradient is not None and tensor.numel():  # some optimizers divide by the size
+            parameter.grad = gradient.to(tensor.dtype, copy=self._keeps_gradients)
+
+    def state_of(self, tensor: torch.Tensor) -> dict[str, Any]:
+        """Return the live state of a master weight; empty if it has none."""
+        parameter = self._parameters.get(tensor)
+        return {} if parameter is None else self._optimizer.state.get(parameter, {})
+
+    def set_state(self, tensor: torch.Tensor, state: dict[str, Any]) -> None:
+        """Replace the state of a master weight that is in a group."""
+        self._optimizer.state[self._parameters[tensor]] = state
+
+
+@dataclass(eq=False, slots=True)
 class OptimizerPiece:
-    """A cache-sized run of adjacent weights with its own torch optimizer, so pieces can step in parallel."""
+    """A cache-sized run of adjacent weights, which is averaged and stepped in one go."""
 
     piece: Piece
     tensors: list[torch.Tensor]
-    optimizer: torch.optim.Optimizer
 
     def overwrite(self, written: Mapping[int, torch.Tensor]) -> None:
         """Overwrite this slice of the model's weights with the values that the user's program assigned.
@@ -37,91 +70,155 @@ class OptimizerPiece:
                 new = value.view(-1)[part.start : part.stop].view_as(tensor).to(tensor.dtype)
                 tensor.copy_(torch.where(new.isnan(), tensor, new))
 
-    def apply(self, gradients: Sequence[torch.Tensor | None]) -> None:
-        """Step the optimizer, skipping tensors without a gradient. Call under `torch.no_grad`."""
-        step(self.optimizer, self.tensors, list(map(_cast, gradients, self.tensors)))
-
 
 class PiecewiseOptimizer:
-    """An optimizer that is split into one torch optimizer per piece of the weights, to run in parallel."""
+    """An optimizer that is built once for each piece of the weights, so that pieces can step in parallel.
 
-    def __init__(self, spec: OptimizerSpec, trainable: Sequence[TensorEntry], masters: MasterWeights) -> None:
-        groups = assign_groups(spec, trainable)
-        group_of = {position: index for index, group in enumerate(groups) for position in group.positions}
-        self.steps: list[OptimizerPiece] = []
-        self._parts: dict[int, list[_Stepped]] = {position: [] for position in group_of}
-        """For each trainable tensor, by index, the slices into which it is cut, in order and each with the
-        optimizer that steps it."""
-        self._shapes = [entry.shape for entry in trainable]
-        for piece in masters.pieces(cut=steps_elementwise(spec)):
-            tensors = masters.tensors(piece)
-            piece_groups = [
-                Group(
-                    tuple(i for i, part in enumerate(piece.parts) if group_of[part.position] == index),
-                    group.keywords,
-                )
-                for index, group in enumerate(groups)
-            ]
-            self.steps.append(OptimizerPiece(piece, tensors, build(spec, piece_groups, tensors)))
-            for part, tensor in zip(piece.parts, tensors, strict=True):
-                self._parts[part.position].append((self.steps[-1].optimizer, tensor))
+    One that couples its tensors is built once for all pieces.
+    """
+
+    def __init__(
+        self, description: OptimizerDescription, trainable: Sequence[TensorEntry], masters: MasterWeights
+    ) -> None:
+        self._trainable = trainable
+        pieces = masters.pieces(cut=only_elementwise(description))
+        self.steps = [OptimizerPiece(piece, masters.tensors(piece)) for piece in pieces]
+        self._parts: list[list[tuple[OptimizerPiece, Part, torch.Tensor]]] = [[] for _ in trainable]
+        """For each trainable tensor, the slices into which it is cut, in order."""
+        for step in self.steps:
+            for part, tensor in zip(step.piece.parts, step.tensors, strict=True):
+                self._parts[part.position].append((step, part, tensor))
         sizes = [step.piece.elements.stop - step.piece.elements.start for step in self.steps]
         self.largest = max(sizes, default=0)
-        """The number of elements in the largest slice of the weights that one torch optimizer steps. It sizes
-        the scratch buffers."""
+        """The number of elements in the largest piece. It sizes the scratch buffers."""
+        self.build(description)
+
+    def build(self, description: OptimizerDescription) -> None:
+        """Build the optimizer anew, without state. Each tensor must keep its class."""
+        self._description = description
+        self._planned: Sequence[Mapping[str, Any]] = [{} for _ in description.groups]
+        """The values that `set` was last given."""
+        positions = {entry.name: position for position, entry in enumerate(self._trainable)}
+        members = {step: [list[torch.Tensor]() for _ in description.groups] for step in self.steps}
+        whole_members = [list[torch.Tensor]() for _ in description.groups]
+        for index, group in enumerate(description.groups):
+            for name in filter(positions.__contains__, group.parameters):
+                for step, _, tensor in self._parts[positions[name]]:
+                    members[step][index].append(tensor)
+                    whole_members[index].append(tensor)
+        if description.couples_tensors:
+            self._built = [_BuiltOptimizer(description, whole_members)]
+            self._optimizer_of = dict.fromkeys(self.steps, self._built[0])
+        else:
+            self._built = [_BuiltOptimizer(description, members[step]) for step in self.steps]
+            self._optimizer_of = dict(zip(self.steps, self._built, strict=True))
+
+    def apply(self, step: OptimizerPiece, gradients: Sequence[torch.Tensor | None]) -> None:
+        """Step one piece, skipping tensors without a gradient. Call under `torch.no_grad`.
+
+        An optimizer that couples its tensors only keeps the gradients, until `step_coupled`.
+        """
+        optimizer = self._optimizer_of[step]
+        for tensor, gradient in zip(step.tensors, gradients, strict=True):
+            optimizer.give(tensor, gradient)
+        if not self._description.couples_tensors:
+            optimizer.step()
+
+    @torch.no_grad()
+    def step_coupled(self) -> None:
+        """Step an optimizer that couples its tensors, after `apply` was called for every piece."""
+        self._built[0].step()
 
     def set(self, groups: Sequence[Mapping[str, Any]]) -> None:
-        """Set hyperparameters, such as the learning rate, from one mapping per parameter group, in order."""
-        for optimizer_piece in self.steps:
-            for group, values in zip(optimizer_piece.optimizer.param_groups, groups, strict=True):
-                group.update(values)
+        """Set plain values, such as the learning rate, from one mapping per parameter group, in order.
 
-    def state(self) -> tuple[dict[str, torch.Tensor], dict[str, dict[str, Scalar]]]:
-        """Return the optimizer's state as if it were not split: its tensors, and its other values.
+        A value that the previous call has set, and this one does not, returns to the described one.
+        """
+        for index, (described, given) in enumerate(zip(self._description.groups, groups, strict=True)):
+            ended = self._planned[index].keys() - given.keys()
+            original = {key: described.settings[key] for key in ended & described.settings.keys()}
+            values = from_plain_settings({**original, **given})
+            for optimizer in self._built:
+                for key in ended:
+                    optimizer.groups[index].pop(key, None)
+                optimizer.groups[index].update(values)
+        self._planned = groups
+
+    def state(self) -> tuple[dict[str, torch.Tensor], dict[str, dict[str, Any]]]:
+        """Return the parameters' state as if the optimizer were not split: its tensors, and its other values.
 
         The tensors are named `POSITION.KEY`, and the rest is {POSITION: {KEY: value}}. POSITION is the
         parameter's index.
         """
         named: dict[str, torch.Tensor] = {}
-        scalars: dict[str, dict[str, Scalar]] = {}
-        for position, stepped in self._parts.items():
-            states = [optimizer.state.get(tensor, {}) for optimizer, tensor in stepped]
-            for key, value in states[0].items():
+        scalars: dict[str, dict[str, Any]] = {}
+        for position, parts in enumerate(self._parts):
+            states = [self._optimizer_of[step].state_of(tensor) for step, _, tensor in parts]
+            for key, value in flat_state(states[0]).items():
                 if isinstance(value, torch.Tensor):
-                    named[f"{position}.{key}"] = _join_parts(states, key, self._shapes[position])
+                    shape = self._trainable[position].shape
+                    named[f"{position}.{key}"] = _join_parts(states, key, shape) if parts[1:] else value
                 else:
                     scalars.setdefault(str(position), {})[key] = value
         return named, scalars
 
-    def restore(self, named: Mapping[str, torch.Tensor], scalars: Scalars) -> None:
-        """Load optimizer state in the form that `state()` returns, and take ownership of its tensors.
+    def group_state(self) -> dict[str, dict[str, Any]]:
+        """Return the values that the optimizer's steps have changed in its groups, by the group's index."""
+        states = {}
+        for index, described in enumerate(self._description.groups):
+            if is_from_torch(self._description.optimizers[described.optimizer]):
+                continue
+            copies = [optimizer.groups[index] for optimizer in self._built]
+            # While all of its tensors are frozen, only some copies of a group are stepped.
+            for group in [group for group in copies if group["params"]][:1] or copies:
+                if changed := _changed_values(group, described.settings, self._planned[index]):
+                    states[str(index)] = changed
+        return states
 
-        `named` holds the tensors as `INDEX.KEY`, and `scalars` the other values by the parameter's index and
-        key. Raises CheckpointError if the optimizer's current arguments need a different state. A parameter
-        that never had a gradient gets no state.
+    def restore(self, named: Mapping[str, torch.Tensor], scalars: Scalars, groups: Scalars) -> None:
+        """Load what `state` and `group_state` return, and take ownership of the tensors.
+
+        A parameter that never had a gradient gets no state.
         """
-        states: dict[int, dict[str, Any]] = {
-            int(position): dict(values) for position, values in scalars.items()
-        }
-        for name, value in named.items():
-            index, key = name.split(".", 1)
-            states.setdefault(int(index), {})[key] = value
-        for optimizer_piece in self.steps:
-            needed = needed_keys(optimizer_piece.optimizer, optimizer_piece.tensors)
-            for part, tensor, keys in zip(
-                optimizer_piece.piece.parts, optimizer_piece.tensors, needed, strict=True
-            ):
-                if (state := states.get(part.position)) is None:
-                    continue
-                if keys != set(state):
-                    raise CheckpointError(
-                        f"checkpoint: the saved optimizer state has the keys {sorted(state)}, but "
-                        f"spec.training.optimizer now needs {sorted(keys)}: restore its original arguments, "
-                        "or set spec.checkpoint.path to a new directory to start from scratch"
-                    )
-                if len(self._parts[part.position]) > 1:
-                    state = {key: _slice_state(value, part) for key, value in state.items()}
-                optimizer_piece.optimizer.state[tensor] = state
+        for position, state in states_by_position(named, scalars).items():
+            parts = self._parts[position]
+            for step, part, tensor in parts:
+                sliced = (
+                    {key: _slice_state(value, part) for key, value in state.items()} if parts[1:] else state
+                )
+                self._optimizer_of[step].set_state(tensor, sliced)
+        for index, values in groups.items():
+            for optimizer in self._built:
+                optimizer.groups[int(index)].update({key: _loaded(value) for key, value in values.items()})
+
+
+def states_by_position(named: Mapping[str, torch.Tensor], scalars: Scalars) -> dict[int, dict[str, Any]]:
+    """Return each parameter's state by its index, from the two results of `PiecewiseOptimizer.state`."""
+    states = {int(position): dict(values) for position, values in scalars.items()}
+    for name, value in named.items():
+        position, key = name.split(".", 1)
+        states.setdefault(int(position), {})[key] = value
+    return {position: nested_state(state) for position, state in states.items()}
+
+
+def _changed_values(
+    group: Mapping[str, Any], described: Mapping[str, Any], planned: Mapping[str, Any]
+) -> dict[str, Any]:
+    values = {key: _stored(value) for key, value in group.items() if key != "params" and key not in planned}
+    return {key: value for key, value in values.items() if key not in described or described[key] != value}
+
+
+def _stored(value: Any) -> Any:
+    """Return a group's value as plain data. Unlike with `to_plain`, a tensor comes back as a tensor."""
+    if isinstance(value, torch.Tensor):
+        return {"tensor": to_plain(value.tolist()), "dtype": to_plain(value.dtype)}
+    return to_plain(value)
+
+
+def _loaded(stored: Any) -> Any:
+    if isinstance(stored, dict) and "tensor" in stored:
+        return torch.tensor(from_plain(stored["tensor"]), dtype=from_plain(stored["dtype"]))
+    return from_plain(stored)
 
 
 def _join_parts(states: Sequence[dict[str, Any]], key: str, shape: Sequence[int]) -> torch.Tensor:
@@ -131,7 +228,7 @@ def _join_parts(states: Sequence[dict[str, Any]], key: str, shape: Sequence[int]
     """
     parts: list[torch.Tensor] = [state[key] for state in states]
     first = parts[0]
-    if len(parts) == 1 or not first.dim():  # step counters are equal in all parts
+    if not first.dim():  # step counters are equal in all parts
         return first
     whole = first.new_empty(0).set_(first.untyped_storage())
     if whole.numel() != sum(map(len, parts)):
@@ -147,10 +244,3 @@ def _slice_state(value: Any, part: Part) -> Any:
         return value
     # Each part counts its own steps.
     return value.view(-1)[part.start : part.stop] if value.dim() else value.clone()
-
-
-def _cast(gradient: torch.Tensor | None, tensor: torch.Tensor) -> torch.Tensor | None:
-    """Return the gradient in the tensor's dtype; None if empty, as some optimizers divide by size."""
-    if gradient is None or not tensor.numel():
-        return None
-    return gradient if gradient.dtype is tensor.dtype else gradient.to(tensor.dtype)

@@ -71,12 +71,14 @@ _LISTS: Final = ("schedulers", "milestones", *PER_GROUP)
 """The scheduler arguments that may be a list."""
 
 
-def schedule_problems(optimizer: OptimizerSpec, schedule: ScheduleSpec | None) -> list[Problem]:
+def schedule_problems(optimizer: OptimizerSpec | None, schedule: ScheduleSpec | None) -> list[Problem]:
     """Return the errors in the manifest's learning-rate schedule; `optimizer` must already be valid."""
     if schedule is None:
         return []
     config = schedule_config(schedule)
     problems = _problems(FIELD, config)
+    if optimizer is None:  # the program's groups are known only once a worker has joined
+        return problems
     if not problems:
         for field, part in schedule_parts(FIELD, config):
             problems += list_problems(field, part, optimizer)
@@ -274,7 +276,7 @@ def _unfit_phases(schedule: ScheduleSpec | None, steps: int) -> Remark | None:
 
 def _overridden(training: TrainingSpec) -> Remark | None:
     """Return a warning if a cyclic schedule overrides a learning rate or momentum, or None."""
-    if training.schedule is None:
+    if training.schedule is None or training.optimizer is None:
         return None
     parts = schedule_parts(FIELD, schedule_config(training.schedule))
     warnings = (overridden_setting(field, part, training.optimizer) for field, part in parts)
@@ -297,7 +299,7 @@ def _early_end(training: TrainingSpec, steps: int) -> Remark | None:
 
     The sign is a learning rate that stays almost zero for at least the last half of the simulated steps.
     """
-    if training.schedule is None:
+    if training.schedule is None or training.optimizer is None:
         return None
     schedule = Schedule(training.optimizer, training.schedule)
     rates = []

@@ -12,7 +12,8 @@ def validate_training(training: TrainingSpec, outer: OptimizerSpec | None = None
 
     `outer` is the job's `aggregation.outerOptimizer`, if any, which is checked too.
     """
-    inner = optimizer_problems(training.optimizer) or schedule_problems(training.optimizer, training.schedule)
+    inner = optimizer_problems(training.optimizer) if training.optimizer else []
+    inner = inner or schedule_problems(training.optimizer, training.schedule)
     return inner + _of_outer(optimizer_problems(outer, is_outer=True) if outer else [])
 
 
@@ -44,7 +45,8 @@ def check_training(training: TrainingSpec, schema: Schema, outer: OptimizerSpec 
     """
     problems = _model_problems(schema) or validate_training(training, outer)
     frozen = [entry for entry in schema.entries if entry.role == "frozen"]
-    problems = problems or group_problems(training.optimizer, schema.trainable, frozen)
+    if training.optimizer is not None:
+        problems = problems or group_problems(training.optimizer, schema.trainable, frozen)
     problems = problems or _of_outer(group_problems(outer, schema.trainable, frozen) if outer else [])
     if problems:
         raise ManifestError("manifest", problems)

@@ -7,6 +7,7 @@ from msgspec.msgpack import Decoder
 from backupsync.spec.aggregation import WireDtype
 from backupsync.wire import shard_messages as shard
 from backupsync.wire.messages import TensorEntry
+from backupsync.wire.optimizer_description import OptimizerDescription
 
 from .wire_examples import EVERY
 
@@ -28,7 +29,8 @@ QUESTIONS = (
     shard.Read(TENSOR.name, offset=16, size=32),
     shard.Save("checkpoint/part.safetensors"),
     shard.Restore({"updates": 7}, WireDtype.FLOAT64),
-    shard.ChangeRoles((TENSOR,)),
+    shard.ChangeRoles((TENSOR,), {"0": {"step": 7}}),
+    shard.ChangeOptimizer(OptimizerDescription((), ())),
     shard.AskCopy(shard.Read(TENSOR.name, offset=16, size=32)),
 )
 BY_DECODER = {

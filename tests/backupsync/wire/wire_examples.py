@@ -18,6 +18,7 @@ from backupsync.wire.messages import (
     DataShard,
     DataShardBatch,
     DataShardReads,
+    DescribeOptimizer,
     Evaluate,
     Evaluated,
     Exhausted,
@@ -63,6 +64,7 @@ from backupsync.wire.messages import (
     WeightsHeader,
     Welcome,
 )
+from backupsync.wire.optimizer_description import DescribedGroup, DescribedOptimizer, OptimizerDescription
 
 
 def digest(first: int) -> bytes:
@@ -96,6 +98,13 @@ FROM_WORKER: dict[str, FromWorker] = {
     "initial-done/no-length": InitialDone(digest=digest(160), batches_per_epoch=None),
     "fetch-weights": FetchWeights(mac=digest(128)),
     "program-digests": ProgramDigests(files={"train.py": digest(160), "config.json": None}),
+    "describe-optimizer": DescribeOptimizer(
+        OptimizerDescription(
+            optimizers=(DescribedOptimizer("torch.optim", "AdamW", {"lr": 0.5}),),
+            groups=(DescribedGroup(0, ("weight",), {"lr": 0.25, "betas": [0.5, 0.75]}),),
+            has_schedule=True,
+        )
+    ),
     "ready": Ready(holds=-1),
     "ready/again": Ready(holds=7, batches_per_epoch=45),
     "ready/frozen": Ready(holds=-1, frozen=bytes(32)),

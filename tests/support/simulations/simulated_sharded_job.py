@@ -24,6 +24,8 @@ from backupsync_aggregator.shard import main as shard_main
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_worker.connection.membership import Membership, ModelInfo
 from backupsync_worker.connection.shards import ShardedMembership, ShardsUnreachable
+from backupsync_worker.optimizer.arguments import record_arguments
+from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.runtime.signals_and_restart import StopRequest
 from backupsync_worker.telemetry.logged_values import LoggedValues
 from backupsync_worker.telemetry.metrics import WorkerMetrics
@@ -291,7 +293,11 @@ class ShardedJob:
             loop = WorkerLoop(launch, spec, member, flat, Evaluator(flat, evaluate, spec), None)
             steps = StepRunner(spec, member, flat, loop, LoggedValues(member.notice, metrics.logged))
             stack.callback(steps.leave_step)
-            if self.program.dataset is None:
+            if spec.has_program_optimizer:
+                record_arguments()
+                loop.optimizer = ProgramOptimizer(self.program.optimizer(model, launch.rank), model)
+                member.join(loop.model_info())
+            elif self.program.dataset is None:
                 member.join(ModelInfo(flat.schema, flat.initial, lambda: None, flat.frozen()))
             else:
                 loop.use(self.program.dataset)

@@ -33,6 +33,7 @@ from backupsync.wire.messages import (
     Buffers,
     Chunk,
     Commit,
+    DescribeOptimizer,
     FromAggregator,
     FromWorker,
     Goodbye,
@@ -53,6 +54,7 @@ from backupsync.wire.messages import (
     StreamStart,
     Timing,
 )
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.quantization import encode_gradient, piece_sizes
 from backupsync.wire.schema import Schema, chunks, shared_buffers
 from backupsync.wire.shared_memory import ReadOnlyMapping
@@ -99,7 +101,10 @@ class ModelInfo:
         frozen: Buffer = b"",
         dataset_length: Callable[[], int | UnsetType | None] = lambda: UNSET,
         mobility: Callable[[], Mobility | None] = lambda: None,
+        optimizer: OptimizerDescription | None = None,
     ) -> None:
+        self.optimizer = optimizer
+        """What `Program.optimizer` has returned; None if the manifest has the optimizer."""
         self.frozen = frozen
         """The bytes of the frozen parameters as this worker's program has built them. They are kept until the
         aggregator sends different ones."""
@@ -247,6 +252,8 @@ class Membership:
             )
             try:
                 self._report_files()
+                if model.optimizer is not None:
+                    self.send(DescribeOptimizer(model.optimizer))
                 if joined.welcome.send_initial:
                     self._send_initial(model)
             except ConnectionLost as error:

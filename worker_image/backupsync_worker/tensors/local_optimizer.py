@@ -128,6 +128,7 @@ class InnerOptimizer:
                     self._received[parameter] = parameter.clone()
                     self._masters[parameter] = parameter if parameter.itemsize >= 4 else parameter.float()
             spec = self._training.optimizer
+            assert spec is not None, "a job with local steps has the manifest's optimizer"
             groups = assign_groups(spec, self._flat.schema.trainable)
             self._optimizer = build(spec, groups, [self._masters[parameter] for parameter in parameters])
             for parameter, state in self._state.items():

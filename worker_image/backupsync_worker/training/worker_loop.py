@@ -199,6 +199,7 @@ class WorkerLoop:
             flat.frozen(),
             self._dataset_length,
             lambda: None if self._batches is None else self._batches.mobility,
+            None if self.optimizer is None else self.optimizer.description,
         )
         return info
 
