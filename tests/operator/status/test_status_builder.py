@@ -45,7 +45,7 @@ from backupsync.lifecycle.types import (
     WorkerGroup,
 )
 from backupsync.lifecycle.types.quota_order import QuotaWait
-from backupsync.lifecycle.types.status import GroupCrash, VolumeHolder
+from backupsync.lifecycle.types.status import DefaultShards, GroupCrash, VolumeHolder
 from backupsync.lifecycle.types.time_account import TimeAccount
 from backupsync.reasons import Remark
 from backupsync.status_fields import Hang, Progress
@@ -141,6 +141,15 @@ def times_of(kind: Any) -> dict[str, Any]:
     }
 
 
+def is_finite(value: Any) -> bool:
+    """A float that is drawn from its type may be infinite or NaN, which no clock or measurement gives."""
+    if isinstance(value, msgspec.Struct):
+        return is_finite(structs.astuple(value))
+    if isinstance(value, tuple | list):
+        return all(map(is_finite, value))
+    return not isinstance(value, float) or math.isfinite(value)
+
+
 def in_order(conditions: list[JobCondition]) -> tuple[JobCondition, ...]:
     """Keep one condition of each type, in the planner's order."""
     built: tuple[JobCondition, ...] = ()
@@ -207,8 +216,9 @@ MEMORIES = some(
     desired=st.none() | DESIRED,
     progress=st.none() | ANSWERS,
     pending_told=st.lists(TEXT, max_size=2).map(tuple),
+    default_shards=some(DefaultShards, **times_of(DefaultShards)),
     **times_of(JobStatus),
-)
+).filter(is_finite)
 
 
 @settings(max_examples=60, deadline=None)
