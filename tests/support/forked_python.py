@@ -6,6 +6,7 @@ and BackupSync imported. So do the processes of a job that it runs, and the rank
 """
 
 import atexit
+import ctypes
 import fcntl
 import gc
 import json
@@ -19,6 +20,7 @@ import tempfile
 import termios
 import threading
 from collections.abc import Iterable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import cache, partial
 from itertools import pairwise, takewhile
@@ -36,6 +38,8 @@ from backupsync_client.local.child_process import _reset_multiprocessing, die_wi
 from backupsync_client.local.forkserver import PRELOADED, start_process
 
 _TORCHRUN_HANDLER = "torch.distributed.elastic.multiprocessing.subprocess_handler.subprocess_handler"
+_callbacks = []
+"""Keeps each callback from being freed while the main thread is still returning from it."""
 
 
 class Popen(subprocess.Popen):
@@ -245,22 +249,23 @@ def _fork_next_server(spawn, hash_seed, path, args, passfds) -> int:
 def _fork_ranks(default_path: list[str], *_) -> None:
     """Let torchrun's agent, which is also a DDP worker's, fork its ranks. They are still its children."""
 
+    def fork(args, env) -> int:
+        reader, writer = os.pipe()
+        if pid := os.fork():
+            os.close(writer)
+            os.read(reader, 1)  # until the rank closes its files, after which it can be signalled
+            os.close(reader)
+            return pid
+        os.setsid()
+        _reset_signals()
+        _close_files()
+        logging.basicConfig(handlers=[], level=logging.WARNING, force=True)
+        _act_as_interpreter(list(args[1:]), env, default_path)
+
     class Rank(subprocess.Popen):
         def _execute_child(self, args, executable, preexec_fn, close_fds, pass_fds, cwd, env, *others):
-            reader, writer = os.pipe()
-            self.pid = os.fork()
+            self.pid = _call_in_main_thread(partial(fork, args, env))
             self._child_created = True
-            if self.pid:
-                os.close(writer)
-                os.read(reader, 1)  # until the rank closes its files, after which it can be signalled
-                os.close(reader)
-                return
-            os.setsid()
-            _reset_signals()
-            _close_files()
-            threading.current_thread()._daemonic = False  # new threads would inherit that from the agent's
-            logging.basicConfig(handlers=[], level=logging.WARNING, force=True)
-            _act_as_interpreter(list(args[1:]), env, default_path)
 
     def start(args, **options):
         is_redirected = options.get("stdout") or options.get("stderr")
@@ -270,6 +275,25 @@ def _fork_ranks(default_path: list[str], *_) -> None:
         return Rank(args, **options)
 
     sys.modules[_TORCHRUN_HANDLER].Popen = start
+
+
+def _call_in_main_thread(function):
+    """In a process that another thread has forked, Python 3.15 notices a signal only during a system call."""
+    if threading.current_thread() is threading.main_thread():
+        return function()
+    result = Future()
+
+    @ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
+    def call(_):
+        try:
+            result.set_result(function())
+        except Exception as error:
+            result.set_exception(error)
+        return 0
+
+    _callbacks.append(call)
+    assert ctypes.pythonapi.Py_AddPendingCall(call, None) == 0
+    return result.result()
 
 
 def _close_files(keep: Iterable[int] = ()) -> None:

@@ -244,6 +244,14 @@ def test_only_ctrl_c_with_standalone_reaches_the_script_as_sigint(job, options, 
     assert ("--standalone" in hint) == bool(options)
 
 
+def test_ctrl_c_reaches_a_script_that_makes_no_system_call(job):
+    write(job, SAVES_ON_CTRL_C.replace("time.sleep(0.02)", "pass")).start("--standalone")
+    job.wait(lambda: len(list(job.directory.glob("ready-*"))) == 2)
+    job.kill(job.engine.pid, signal.SIGINT)
+    assert job.finish() == 130, job.explain()
+    assert [path.read_text() for path in job.directory.glob("saved-*")] == ["KeyboardInterrupt"] * 2
+
+
 def test_a_failure_names_the_rank_that_caused_it(job):
     assert write(job, FAILS, script=None, module="train").run() == 1, job.explain()
     (failed,) = (condition for condition in job.status.conditions if condition.type == "Failed")
