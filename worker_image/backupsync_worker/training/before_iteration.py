@@ -68,7 +68,7 @@ class BeforeIteration:
         """With local steps, watch the trainable parameters, whose writes would be part of the gradient."""
         if not self._has_local_steps:
             return None
-        names = [entry.name for entry in self._flat.schema.trainable]
+        names = [slot.entry.name for slot in self._flat.schema.gradient]
         return WriteDetector(dict(zip(names, self._flat.trainable, strict=True)))
 
     def _is_still_shared(self) -> bool:
