@@ -26,6 +26,15 @@ def test_an_update_carries_examples_and_clip_scale_of_each_gradient():
     assert job.round.examples == 7
 
 
+def test_the_first_accepted_gradient_has_the_values_of_the_programs_schedule():
+    job = Job(workers=3).start()
+    job.commit(0, scheduled=({"lr": 0.1},), finite=False)
+    job.commit(2, scheduled=({"lr": 0.2},))
+    job.commit(1, scheduled=({"lr": 0.3},))
+    emitted = job.commit(0, scheduled=({"lr": 0.4},))
+    assert emitted.updates[0].scheduled == emitted.lines(Iteration)[0].scheduled == ({"lr": 0.2},)
+
+
 def test_an_accepted_worker_is_sent_its_place_before_the_update():
     job = Job(workers=1).start()
     kinds = [type(e).__name__ for e in job.commit(0).effects]

@@ -2,6 +2,7 @@
 
 import pytest
 from message_facts import mentions
+from msgspec import structs
 
 from backupsync.trace import Ended, Gradient, Iteration
 from backupsync.wire.messages import Commit, Timing
@@ -225,3 +226,10 @@ def test_an_iteration_is_recorded_with_the_times_of_the_replay():
     assert [(line.at, line.seconds) for line in lines if isinstance(line, Iteration)] == [(3, 3), (8, 5)]
     assert [line.at for line in lines if isinstance(line, Gradient)] == [3, 8]
     assert driver.round.examples == 8
+
+
+def test_the_recorded_values_of_a_programs_schedule_apply():
+    recorded = ({"lr": 0.5},)
+    driver = ReplayDriver([accepted(0, 0, 5)], [structs.replace(update(0, 1), scheduled=recorded)], ranks=1)
+    driver.commit(0, scheduled=({"lr": 0.25},))
+    assert [apply.scheduled for apply in driver.of(Apply)] == [recorded]
