@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from combined_program import Combined, Net, measure
+from combined_program import Combined, Net, decay, disturb, measure, sgd
 from torch.utils.data import default_collate
 
 from backupsync.batch_ranges import LengthGrouping
@@ -83,15 +83,20 @@ class PlainLoop:
         self.inner_states, self.logged_late = {}, {}
 
     def new_optimizer(self, model):
-        spec = self.training["optimizer"]
-        groups = [
-            {"params": [model.gain], "lr": spec["groups"][0]["lr"]},
-            {"params": model.layers.parameters()},
-        ]
-        return torch.optim.SGD(groups, lr=spec["lr"], momentum=spec["momentum"])
+        return sgd(model, self.args.get("optimizer") or self.training["optimizer"])
+
+    def call_methods(self):
+        progress = len(self.updates) / self.training["iterations"]
+        seed_everything(0, "iteration", len(self.updates))
+        disturb(self.model, progress)
+        decay(
+            self.optimizer, [group["lr"] for group in self.new_optimizer(self.model).param_groups], progress
+        )
 
     def update(self, tickets):
         """Make one update from the accepted `tickets`, a dictionary by rank."""
+        if "optimizer" in self.args:
+            self.call_methods()
         models, samples, examples = zip(*map(self.work, tickets, tickets.values()), strict=True)
         whole = mean(samples)
         step(self.optimizer, self.model, add_gradients(models, [s.weight / whole.weight for s in samples]))

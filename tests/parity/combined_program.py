@@ -107,6 +107,38 @@ class Combined:
         return {"held_out": errors(model, HELD_OUT).mean()}
 
 
+def disturb(model, progress):
+    model.level.add_(torch.randn(4), alpha=progress)
+
+
+def decay(optimizer, rates, progress):
+    for group, rate in zip(optimizer.param_groups, rates, strict=True):
+        group["lr"], group["momentum"] = rate * (1 - progress / 2), 0.5 - progress / 4
+
+
+def sgd(model, settings):
+    groups = [
+        {"params": [model.gain], "lr": settings["groups"][0]["lr"]},
+        {"params": model.layers.parameters()},
+    ]
+    return torch.optim.SGD(groups, lr=settings["lr"], momentum=settings["momentum"])
+
+
+class WithMethods(Combined):
+    def __init__(self, optimizer, **args):
+        super().__init__(**args)
+        self.settings = optimizer
+
+    def optimizer(self, model):
+        return sgd(model, self.settings)
+
+    def schedule(self, optimizer, step):
+        decay(optimizer, [group["initial_lr"] for group in optimizer.param_groups], step.progress)
+
+    def before_iteration(self, model, step):
+        disturb(model, step.progress)
+
+
 if __name__ == "__main__":
     with backupsync.join() as session:
         program = Combined(**session.args)

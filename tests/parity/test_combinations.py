@@ -55,6 +55,7 @@ FACTORS = {
         "": {},
         "script": SCRIPT,
         "script_logs_after_push": SCRIPT | {"program.args.log_after_push": True},
+        "methods": {"program.entrypoint": "combined_program:WithMethods"},
     },
     "loss": {"": {}, "weighted": {"program.args.weighted": True}},
     "shards": {"": {}, "shards": {"aggregation.shards": 2}},
@@ -99,6 +100,8 @@ def spec_of(row):
             for name in sections:
                 section = section.setdefault(name, {})
             section[field] = value
+    if row.get("program") == "methods":
+        spec["program"]["args"]["optimizer"] = spec["training"].pop("optimizer")
     if row.get("steps") and row.get(
         "backups"
     ):  # the trace omits how far a dropped ticket moved the optimizer
@@ -135,7 +138,12 @@ def test_the_rows_cover_every_pair_but_those_that_are_refused():
         (("compression", name), ("bfloat16", "bfloat16_wire")) for name in ("Int8", "BFloat16")
     } | {
         (("steps", "localSteps"), cell)
-        for cell in (("wait", "adaptiveWait"), ("overlap", "overlapForward"), ("sizes", "minBatchSize"))
+        for cell in (
+            ("program", "methods"),
+            ("wait", "adaptiveWait"),
+            ("overlap", "overlapForward"),
+            ("sizes", "minBatchSize"),
+        )
     }
 
 
