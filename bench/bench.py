@@ -114,6 +114,7 @@ BENCHMARKS: Final = {
     ),  # after the others, since it makes the best use of leftover time
     "replacement": Benchmark(straggler_replacement.measure, 2, always=False),
     "options": Benchmark(wire_options.measure, 7.5, always=False),
+    "optimizer": Benchmark(iteration_time.measure_optimizer, 3, always=False),
     "growth": Benchmark(scaling.measure, 42, always=False),
     "slower": Benchmark(slow_networks.measure, 13, always=False),
     "across": Benchmark(local_steps.measure, 14, always=False),

@@ -2,6 +2,8 @@
 
 Both use the same low-compute model, optimizer, mini-batches and worker count, with b = 0 and no encryption.
 BackupSync's aggregator is one more process on the same machine.
+
+Benchmark `optimizer` compares a program's own optimizer and schedule with the manifest's on the same model.
 """
 
 import json
@@ -14,7 +16,7 @@ from typing import Any, Final
 from baselines import ddp_baseline, raw_zmq
 from baselines.ddp_baseline import NO_STEP
 from harness.interleaving import Start, alternate, job, program
-from harness.local_runs import manifest, median_seconds
+from harness.local_runs import LEARNING_RATE, manifest, median_seconds
 from harness.measurement import Config, Row, Trial, ratio, split_budget, write
 
 GOALS: Final = {"Tcp": "<= 0.9", "Auto": "<= 0.45"}
@@ -28,6 +30,16 @@ FLOORS: Final = {
 """Minimal programs that do the same work over the same transport."""
 DTYPES: Final = ("float32", "bfloat16")
 PEERS: Final = {"float32": "torch DDP, gloo", "bfloat16": "torch DDP, gloo, bf16_compress_hook"}
+OPTIMIZER_WORKERS: Final = 2
+MANIFEST_OPTIMIZER: Final[dict[str, Any]] = {
+    "optimizer": {
+        "name": "AdamW",
+        "lr": LEARNING_RATE,
+        "groups": [{"match": ["*.bias"], "weight_decay": 0.0}],
+    },
+    "schedule": {"name": "CosineAnnealingLR"},
+}
+"""The same as the methods of `ScheduledStack`."""
 
 Kind = tuple[int, str, str]
 """Workers, dtype and transport."""
@@ -109,4 +121,24 @@ def measure(config: Config) -> list[Row]:
         found += rows(trials, f"{size}, {config.million} M parameters", transport, dtype)
         details.setdefault(size, []).extend(trials)
     write(config, "cost", found, details)
+    return found
+
+
+def measure_optimizer(config: Config) -> list[Row]:
+    """Compare the program's AdamW and schedule with the manifest's, for each transport."""
+    arguments = {"million_parameters": config.million, "lr": LEARNING_RATE}
+    scheduled = {"entrypoint": "programs.linear_model:ScheduledStack", "args": arguments}
+    size = f"{OPTIMIZER_WORKERS} workers, {config.million} M parameters"
+    found = list[Row]()
+    details = dict[str, list[Trial]]()
+    for transport, seconds in zip(SLOWER, split_budget(config.seconds, list(SLOWER.values())), strict=True):
+        aggregation = {"workers": OPTIMIZER_WORKERS, "wire": {"transport": transport}}
+        starts = [
+            job("program", scheduled, aggregation, optimizer=None),
+            job("manifest", model_program(config.million), aggregation, **MANIFEST_OPTIMIZER),
+        ]
+        details[transport] = alternate(starts, config, seconds)
+        name = f"iteration, the program's AdamW and schedule / the manifest's, {size}, {transport}"
+        found.append(ratio(name, details[transport], "program", "manifest", "the manifest's", "<= 1.02"))
+    write(config, "optimizer", found, details)
     return found

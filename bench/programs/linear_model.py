@@ -1,5 +1,8 @@
 """The benchmark model: a stack of 1,024 × 1,024 linear layers, with many parameters and little compute."""
 
+import math
+from typing import Any
+
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -51,6 +54,25 @@ class LinearStack(Program):
     def loss(self, model: nn.Module, batch: list[torch.Tensor]) -> torch.Tensor:
         """Mean square of the output."""
         return loss(model, batch[0])
+
+
+class ScheduledStack(LinearStack):
+    """The benchmark model with its own AdamW and cosine schedule."""
+
+    def __init__(self, million_parameters: int, lr: float) -> None:
+        super().__init__(million_parameters)
+        self.lr = lr
+
+    def optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        """AdamW, without weight decay for the biases."""
+        weights = [parameter for parameter in model.parameters() if parameter.ndim > 1]
+        biases = [parameter for parameter in model.parameters() if parameter.ndim == 1]
+        return torch.optim.AdamW([{"params": weights}, {"params": biases, "weight_decay": 0.0}], lr=self.lr)
+
+    def schedule(self, optimizer: torch.optim.Optimizer, step: Any) -> None:
+        """Follow half a cosine."""
+        for group in optimizer.param_groups:
+            group["lr"] = group["initial_lr"] * (1 + math.cos(math.pi * step.progress)) / 2
 
 
 class _Summed(nn.Sequential):
