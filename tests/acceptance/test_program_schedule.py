@@ -16,7 +16,9 @@ STEPS_PER_EPOCH = EXAMPLES // (BATCH * WORKERS)
 def write(job, epochs):
     aggregation = {"workers": WORKERS, "backupWorkers": 1, "adaptiveWait": True, "shards": 2}
     training = {"iterations": None, "epochs": epochs, "batchSize": BATCH, "optimizer": None}
-    return job.write(program={"entrypoint": "scheduling:Scheduling"}, aggregation=aggregation, training=training)
+    return job.write(
+        program={"entrypoint": "scheduling:Scheduling"}, aggregation=aggregation, training=training
+    )
 
 
 def test_the_schedule_follows_the_data_through_skipped_batches_a_resume_and_a_replay(jobs):

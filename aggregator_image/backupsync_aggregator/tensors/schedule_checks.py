@@ -21,7 +21,6 @@ from backupsync.reasons import Remark
 from backupsync.spec import OptimizerSpec, Problem, ScheduleSpec, TrainingSpec
 from backupsync.spec.suggestions import in_program_or_ddp_mode
 from backupsync_aggregator.tensors.cyclic_schedule_checks import PER_GROUP, list_problems, overridden_setting
-from backupsync_aggregator.tensors.learning_rate import Schedule
 from backupsync_aggregator.tensors.lr_schedulers import (
     COMBINED,
     FRACTIONS,
@@ -37,6 +36,7 @@ from backupsync_aggregator.tensors.lr_schedulers import (
     takes_length,
 )
 from backupsync_aggregator.tensors.optimizer_checks import mistyped_problems
+from backupsync_aggregator.tensors.shadow_schedule import Schedule
 
 FIELD: Final = "spec.training.schedule"
 _KEPT: Final = in_program_or_ddp_mode("scheduler")

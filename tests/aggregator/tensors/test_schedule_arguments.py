@@ -8,9 +8,9 @@ from message_facts import mentions
 from torch.optim import lr_scheduler
 
 from backupsync.spec import TrainingSpec
-from backupsync_aggregator.tensors.learning_rate import Schedule
 from backupsync_aggregator.tensors.lr_schedulers import WARMUP_SCHEDULES
 from backupsync_aggregator.tensors.schedule_checks import learning_rate_warning
+from backupsync_aggregator.tensors.shadow_schedule import Schedule
 from backupsync_aggregator.tensors.training_spec_checks import validate_training
 
 STEPS = 10
