@@ -35,6 +35,11 @@ class OptimizerFiles(ProgramFiles):
         """The hex digest of each, by name."""
         self._expected: Mapping[str, str] = {}
 
+    @property
+    def of_job(self) -> dict[str, str]:
+        """The hex digest of each file whose version in the job is known, by name."""
+        return {**self._expected, **self.used}
+
     def expect(self, digests: Mapping[str, str]) -> None:
         """Require the job's hex `digests` of the files used so far, and of later ones. Raises EditedProgram.
 

@@ -327,6 +327,8 @@ class Restore(Message, tag="restore", frozen=True):
     document: dict[str, Any]
     dtype: WireDtype
     """The job's `wire.dtype`, which depends on the whole model."""
+    files: dict[str, str] = {}
+    """The hex digests of the program's files. A shard imports no other version for the optimizer."""
 
 
 class ChangeRoles(Message, tag="change-roles", frozen=True):
@@ -344,6 +346,8 @@ class ChangeOptimizer(Message, tag="change-optimizer", frozen=True):
     """Tells a shard to continue with the edited optimizer of a resumed job, and keep its state."""
 
     optimizer: OptimizerDescription
+    files: dict[str, str] = {}
+    """As in `Restore`."""
 
 
 class CopyState(Message, tag="copy-state", frozen=True):

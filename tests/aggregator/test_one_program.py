@@ -8,6 +8,7 @@ from message_facts import mentions
 
 from backupsync.runtime.exit_codes import OTHER_PROGRAM
 from backupsync.wire import messages as wire
+from backupsync_aggregator.program_code import OPTIMIZER_FILES
 
 from .running_aggregator import TARGET
 
@@ -115,3 +116,11 @@ def test_a_resume_accepts_the_edit_and_then_keeps_that_version(stopped, begin, j
     third = begin(epoch=3, **resume)
     assert not trains(report(join(third, 1), OLD))
     assert trains(report(join(third), EDITED | {"late.py": "edited before the resume, but not used since"}))
+
+
+def test_the_version_that_the_aggregator_has_imported_is_the_jobs(begin, join, monkeypatch):
+    monkeypatch.setattr(OPTIMIZER_FILES, "used", {"train.py": hashlib.sha256(b"old").hexdigest()})
+    aggregator = begin()
+    assert trains(join(aggregator))
+    assert not trains(report(join(aggregator, 1), EDITED))
+    assert trains(report(join(aggregator, 2), OLD))

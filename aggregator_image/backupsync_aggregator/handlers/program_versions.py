@@ -8,6 +8,7 @@ from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import OTHER_PROGRAM
 from backupsync.wire import messages as wire
 from backupsync.wire.frames import Rejected
+from backupsync_aggregator.program_code import OPTIMIZER_FILES
 
 _OUTPUT: Final = ""
 """Takes the place of the digest of a file that the program writes itself, and that is therefore never
@@ -18,9 +19,10 @@ _FROZEN: Final = frozenset({wire.LOCAL_PARAMETERS, wire.LOCAL_PARAMETER_SUMS})
 class ProgramVersions:
     """Refuses workers whose files differ from the job's, and warns about changes at a resume.
 
-    The first worker that reports a file fixes its version until the job is next resumed. Checkpoints pass
-    those versions on to an aggregator that replaces this one, whose first worker may be a new one. The
-    frozen parameters are fixed for good, because the trained ones fit only those.
+    The first worker that reports a file fixes its version until the job is next resumed, unless the
+    aggregator has already imported it for the optimizer. Checkpoints pass those versions on to an aggregator
+    that replaces this one, whose first worker may be a new one. The frozen parameters are fixed for good,
+    because the trained ones fit only those.
     """
 
     def __init__(self, progress: Mapping[str, Any], session: str) -> None:
@@ -34,6 +36,7 @@ class ProgramVersions:
         fixed_names = [*progress.get("program_fixed", {}).get(session, ()), *frozen_names]
         self._fixed = {name: self._before[name] for name in fixed_names}
         """The hex digest that every worker must have for each file, by name."""
+        OPTIMIZER_FILES.expect(self._fixed)
         self._outputs = {name for name, digest in self._before.items() if digest == _OUTPUT}
         self._warned: set[str] = set()
 
@@ -60,7 +63,8 @@ class ProgramVersions:
             for name, digest in files.items()
             if digest is not None and name not in self._outputs
         }
-        differing = [name for name, digest in digests.items() if self._fixed.get(name, digest) != digest]
+        known = self._fixed | OPTIMIZER_FILES.used
+        differing = [name for name, digest in digests.items() if known.get(name, digest) != digest]
         _refuse_other_program(differing)
         new = {name: digest for name, digest in digests.items() if name not in self._fixed}
         self._fixed |= new

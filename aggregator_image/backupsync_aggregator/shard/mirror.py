@@ -14,6 +14,7 @@ from backupsync.wire.messages import Refused
 from backupsync.zmq_client import ConnectionLost, Link
 from backupsync_aggregator.checkpoints.serialization import describe
 from backupsync_aggregator.network.transport import Part
+from backupsync_aggregator.program_code import OPTIMIZER_FILES
 from backupsync_aggregator.shard.state import ShardState, transfer_pieces
 
 
@@ -30,7 +31,7 @@ def state_messages(state: ShardState, *, copy: bool) -> Iterator[Sequence[Part]]
             if changes:
                 piece = bytes(piece)
             yield encode(shard.Write(entry, offset), piece if size else None)
-    yield encode(shard.Restore(describe(state.model), state.wire.dtype))
+    yield encode(shard.Restore(describe(state.model), state.wire.dtype, OPTIMIZER_FILES.of_job))
 
 
 def mean_message(number: int, piece: Buffer, *, last: bool) -> Sequence[Part]:

@@ -25,6 +25,7 @@ from backupsync.wire.schema import chunks as split_bytes
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 from backupsync_aggregator.checkpoints.serialization import copy_tensors, restore, tensors_of
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, bytes_of, entry_of, write_tensors
+from backupsync_aggregator.program_code import OPTIMIZER_FILES
 from backupsync_aggregator.tensors.flat_storage import DTYPES, section_of
 from backupsync_aggregator.tensors.gradient_mean import (
     GradientMean,
@@ -168,6 +169,7 @@ class ShardState:
         self._snapshots = {
             key: bytes_of(tensor) for key, tensor in tensors.items() if key.startswith("snapshot.")
         }
+        OPTIMIZER_FILES.expect(message.files)
         self._model = restore(self._spec, message.document, tensors)
         self.wire = self.wire.model_copy(update={"dtype": message.dtype})
 
@@ -179,6 +181,7 @@ class ShardState:
     def change_optimizer(self, message: shard.ChangeOptimizer) -> None:
         """Continue with the edited optimizer of a resumed job. Raises BackupSyncError."""
         self._readable = None
+        OPTIMIZER_FILES.expect(message.files)
         self.model.change_optimizer(message.optimizer)
 
     def list_state(self) -> _Listing:

@@ -37,6 +37,7 @@ from backupsync_aggregator.checkpoints.serialization import (
 )
 from backupsync_aggregator.checkpoints.tensor_files import DTYPES as STORED_DTYPES
 from backupsync_aggregator.checkpoints.tensor_files import StreamedTensor, bytes_of, entry_of
+from backupsync_aggregator.program_code import OPTIMIZER_FILES
 from backupsync_aggregator.store.copied_parts import CopiedParts
 from backupsync_aggregator.store.shard_parts import PartMoved, ShardParts
 from backupsync_aggregator.store.shard_transfer import (
@@ -121,7 +122,8 @@ class ShardCheckpoints:
             for part, part_scalars in zip(self._partition.parts, scalars, strict=True)
         )
         dtype = self._schema.wire_for(spec.aggregation.wire).dtype
-        require_success(self._parts.ask_all(map(shard.Restore, documents, repeat(dtype))))
+        files = OPTIMIZER_FILES.of_job
+        require_success(self._parts.ask_all(shard.Restore(document, dtype, files) for document in documents))
 
     def save(
         self, own: SavedState, buffer_section: bytes, folder: str, copied: CopiedParts | None = None

@@ -30,6 +30,7 @@ from backupsync_aggregator.checkpoints.serialization import (
     state_key,
 )
 from backupsync_aggregator.checkpoints.tensor_files import StreamedTensor, Tensors, bytes_of
+from backupsync_aggregator.program_code import OPTIMIZER_FILES
 from backupsync_aggregator.store.copied_parts import CopiedParts
 from backupsync_aggregator.store.shard_checkpoints import ShardCheckpoints
 from backupsync_aggregator.store.shard_parts import ShardParts
@@ -255,7 +256,8 @@ class ShardedModel:
     def change_optimizer(self, program_optimizer: OptimizerDescription) -> None:
         """Switch all shards to an edited optimizer, for which `state_mismatch` has found nothing."""
         _refuse_coupled(program_optimizer, self._parts.count)
-        require_success(self._parts.ask_all(repeat(shard.ChangeOptimizer(program_optimizer))))
+        change = shard.ChangeOptimizer(program_optimizer, OPTIMIZER_FILES.of_job)
+        require_success(self._parts.ask_all(repeat(change)))
         self.program_optimizer = program_optimizer
 
     def _set_buffers(self, values: Mapping[str, torch.Tensor]) -> None:

@@ -28,9 +28,9 @@ QUESTIONS = (
     shard.ListState(),
     shard.Read(TENSOR.name, offset=16, size=32),
     shard.Save("checkpoint/part.safetensors"),
-    shard.Restore({"updates": 7}, WireDtype.FLOAT64),
+    shard.Restore({"updates": 7}, WireDtype.FLOAT64, {"train.py": "ab"}),
     shard.ChangeRoles((TENSOR,), {"0": {"step": 7}}),
-    shard.ChangeOptimizer(OptimizerDescription((), ())),
+    shard.ChangeOptimizer(OptimizerDescription((), ()), {"train.py": "ab"}),
     shard.AskCopy(shard.Read(TENSOR.name, offset=16, size=32)),
 )
 BY_DECODER = {
