@@ -5,7 +5,7 @@ import functools
 import importlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import torch
 from torch import Tensor, nn
@@ -21,8 +21,9 @@ TORCH_MODULE: Final = "torch.optim"
 """The module that a description names for each of torch's own classes."""
 
 ParameterGroups = list[dict[str, Any]]
+_Effect = Literal["none", "changes", "fails"]
 
-_allows_empty_groups: dict[tuple[str, str], bool] = {}
+_effects_on_empty_groups: dict[tuple[str, str], _Effect] = {}
 
 
 def optimizer_class(described: DescribedOptimizer) -> type[Optimizer]:
@@ -62,11 +63,13 @@ def build_described(
     groups_of: dict[int, ParameterGroups] = defaultdict(list)
     for described, group in zip(description.groups, groups, strict=True):
         groups_of[described.optimizer].append(group)
-    parts = []
+    parts: list[_Part] = []
     for index, described_optimizer in enumerate(description.optimizers):
         if any(group["params"] for group in groups_of[index]):
-            kind = _TorchPart if described_optimizer.module == TORCH_MODULE else _OtherPart
-            parts.append(kind(described_optimizer, groups_of[index]))
+            if described_optimizer.module == TORCH_MODULE:
+                parts.append(_TorchPart(described_optimizer, groups_of[index]))
+            else:
+                parts.append(_OtherPart(described_optimizer, groups_of[index], description.couples_tensors))
     return CombinedOptimizer(groups, parts)
 
 
@@ -109,10 +112,13 @@ class _TorchPart:
 class _OtherPart:
     """An optimizer from another package or from the program, which assumes that it owns its tensors."""
 
-    def __init__(self, described: DescribedOptimizer, groups: ParameterGroups) -> None:
+    def __init__(self, described: DescribedOptimizer, groups: ParameterGroups, couples_tensors: bool) -> None:
         used = [group for group in groups if group["params"]]
-        # A group may count its steps while all of its tensors are frozen.
-        keeps_all = len(used) < len(groups) and _can_step_empty_group(described, used[0])
+        keeps_all = False
+        if len(used) < len(groups):
+            # A group may count its steps while its tensors are frozen. Otherwise, empty ones only cost time.
+            effect = _effect_on_empty_group(described, used[0])
+            keeps_all = effect == "changes" or (effect == "none" and couples_tensors)
         self.optimizer = construct(described, groups if keeps_all else used)
         self.tensors: list[Tensor] = [tensor for group in used for tensor in group["params"]]
 
@@ -129,22 +135,21 @@ class _OtherPart:
                 tensor.data = place
 
 
-def _can_step_empty_group(described: DescribedOptimizer, group: dict[str, Any]) -> bool:
+def _effect_on_empty_group(described: DescribedOptimizer, group: dict[str, Any]) -> _Effect:
     """Try a step with a small tensor in a copy of `group`, beside another copy without tensors."""
     key = (described.module, described.name)
-    if key not in _allows_empty_groups:
+    if key not in _effects_on_empty_groups:
         tensor = nn.Parameter(torch.ones([2] * group["params"][0].dim()))
         tensor.grad = torch.ones_like(tensor)
-        settings = {name: value for name, value in group.items() if name != "params"}
-        probed = [copy.deepcopy(settings) | {"params": members} for members in ([], [tensor])]
+        unchanged = group | {"params": []}
+        empty = copy.deepcopy(unchanged)
         try:
             with torch.no_grad():
-                construct(described, probed).step()
+                construct(described, [empty, copy.deepcopy(unchanged) | {"params": [tensor]}]).step()
+            _effects_on_empty_groups[key] = "none" if empty == unchanged else "changes"
         except Exception:
-            _allows_empty_groups[key] = False
-        else:
-            _allows_empty_groups[key] = True
-    return _allows_empty_groups[key]
+            _effects_on_empty_groups[key] = "fails"
+    return _effects_on_empty_groups[key]
 
 
 _Part = _TorchPart | _OtherPart

@@ -72,6 +72,11 @@ class NeedsMembers(Momentum):
             assert group["params"][0].is_cpu
 
 
+class NeedsAGradient(Momentum):
+    def prepare(self):
+        assert self.norm()
+
+
 class KeepsLists(Momentum):
     def direction(self, parameter, group, state):
         state["history"] = [*state.get("history", [])[-2:], (parameter.grad.clone(), 0.5)]

@@ -120,6 +120,20 @@ def test_a_group_counts_its_steps_while_its_tensors_are_frozen():
     assert [group["step"] for group in optimizer.param_groups] == [1, 1]
 
 
+def test_groups_without_tensors_or_state_are_not_stepped():
+    description = described(two_groups(own.Momentum)).description
+    (optimizer,) = build_described(description, [[], [nn.Parameter(torch.ones(2))]]).optimizers
+    assert len(optimizer.param_groups) == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "couples"), [(own.Momentum, False), (own.ClipsGlobally, True), (own.NeedsAGradient, True)]
+)
+def test_a_model_with_more_tensors_than_pieces(kind, couples):
+    model = nn.Sequential(*(nn.Linear(2, 2) for _ in range(trial._PIECES + 1)))
+    assert described(of(kind), model).description.couples_tensors == couples
+
+
 def test_groups_have_the_schemas_names_in_the_models_order():
     model = nn.Sequential(nn.Embedding(4, 4), torch.compile(nn.Linear(4, 4)), nn.Linear(4, 4)).bfloat16()
     model[2].weight = model[0].weight

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
+from msgspec import structs
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -42,6 +43,9 @@ _GRADIENT_SIZES: Final = (1.0, 1e-4, 1e3, 1e-2, 10.0, 0.1)
 optimizers cancel a constant factor. There are as many steps as Lookahead takes until it first acts."""
 _STEPS_BEFORE_RESUME: Final = 2
 """After a single step, state that was lost may still equal its initial value."""
+_PIECES: Final = 22
+"""The most objects among which the tensors are dealt out, since each one costs time for every group. It is
+even, so that some have no gradient in a step, and unlikely to be a layer's number of tensors."""
 _LEAST_RATE: Final = 1e-2
 """A lower rate is raised to this. A warm-up may start from 0, which would hide every difference."""
 _SUBCLASS: Final = "do that in a subclass, with the values as arguments of its constructor"
@@ -180,8 +184,10 @@ class _Trial:
                 return _are_equal(self._run_rebuilt(pieces, steps, resumes=resumes), expected)
 
         with suppress(_StepError):
-            if agrees([[index] for index in everything[0]], resumes=True):
+            pieces = [everything[0][first::_PIECES] for first in everything[0][:_PIECES]]
+            if agrees(pieces, resumes=True):
                 return False
+        self._description = structs.replace(self._description, couples_tensors=True)
         with suppress(_StepError):
             if agrees(everything, resumes=True):
                 return True
