@@ -16,14 +16,19 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.checkpoints.layout import ABANDONED, INITIAL, CheckpointKey
 from backupsync.checkpoints.model_metadata import RUN
-from backupsync.checkpoints.object_store import ObjectStore, StoreError
+from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
 from backupsync.spec.resume import FixedSettings, check_fixed_settings
-from backupsync_aggregator.checkpoints.migration import migrate_progress
+from backupsync_aggregator.checkpoints.migration import finished_batches, migrate_progress
 from backupsync_aggregator.checkpoints.saver import Checkpoints
-from backupsync_aggregator.checkpoints.serialization import CheckpointContents, LocalCopy, checked
+from backupsync_aggregator.checkpoints.serialization import (
+    CheckpointContents,
+    LocalCopy,
+    checked,
+    optimizer_of,
+)
 from backupsync_aggregator.checkpoints.warm_start import FIELD, choice_warning, load_warm_start
 
 _ONLY_WEIGHTS: Final = f"remove {FIELD}.continue to take only the weights"
@@ -51,22 +56,19 @@ def copy_source(spec: JobSpec, run: NewRun, directory: Checkpoints) -> list[Rema
     location, _, folder = str(source.path).rpartition("/")
     is_in_directory = CheckpointKey.of(folder.removeprefix(ABANDONED)) is not None
     beside = ObjectStore(location, FIELD) if is_in_directory else None
-    try:
-        schema = checked(spec, document, tensors).schema
-        migrated = migrate_progress(
-            document["progress"], spec, None, beside.read if beside else lambda *_: b""
-        )
-    except StoreError:
-        raise
-    except BackupSyncError as error:
+    if source.optimizer != optimizer_of(spec):
         raise CheckpointError(
-            f"{FIELD}: cannot continue {source.path}: {error}; or {_ONLY_WEIGHTS}"
-        ) from error
-    before = msgspec.convert(migrated.progress.get("settings"), FixedSettings | None)
+            f"{FIELD}.continue = true: {source.path} was trained with {source.optimizer}, but this job uses "
+            f"{optimizer_of(spec)}; use the same optimizer, or {_ONLY_WEIGHTS}"
+        )
+    schema = checked(spec, document, tensors).schema
+    read_head = beside.read if beside else lambda *_: b""
+    progress = migrate_progress(document["progress"], spec, None, read_head).progress
+    before = msgspec.convert(progress.get("settings"), FixedSettings | None)
     if before is not None:
         settings = structs.replace(before, checkpoint_from=None)
         check_fixed_settings(f"at {source.path}", spec, settings, None, _ONLY_WEIGHTS)
-    _require_longer(spec, migrated.progress)
+    _require_longer(spec, progress)
 
     warnings = []
     if choice := choice_warning(source, 0.0):
@@ -83,7 +85,10 @@ def copy_source(spec: JobSpec, run: NewRun, directory: Checkpoints) -> list[Rema
 
 def _require_longer(spec: JobSpec, progress: Mapping[str, Any]) -> None:
     """Raise BackupSyncError if the job would end at once, as when its length counts only the branch."""
+    batches_per_epoch = progress.get("batches_per_epoch")
+    epochs = finished_batches(progress) // batches_per_epoch if batches_per_epoch else 0
     for field, length, done in (
+        ("epochs", spec.training.epochs, epochs),
         ("iterations", spec.training.iterations, progress.get("iteration", 0)),
         ("examples", spec.training.examples, progress.get("examples", 0)),
     ):

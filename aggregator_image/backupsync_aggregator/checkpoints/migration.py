@@ -131,13 +131,14 @@ def migrate_progress(
         if is_estimated:
             warnings.append(ESTIMATED_POSITIONS)
     # A dataset with a length has the same examples under all versions of data loading.
-    may_be_in_stream = stored.get("batches_per_epoch") is None and _finished_batches(stored) > 0
+    may_be_in_stream = stored.get("batches_per_epoch") is None and finished_batches(stored) > 0
     if may_be_in_stream and stored.get(DATA_LOADING, 1) < FIRST_DATA_LOADING_WITH_TODAYS_EXAMPLES:
         warnings.append(_OTHER_EXAMPLES)
     return MigratedProgress(progress, warnings)
 
 
-def _finished_batches(progress: Mapping[str, Any]) -> int:
+def finished_batches(progress: Mapping[str, Any]) -> int:
+    """Return how many mini-batches a checkpoint has left behind."""
     handed_out: int = progress.get("next_ticket", 0)
     return handed_out - len(progress.get("returned", ()))
 
@@ -197,7 +198,7 @@ def _count_scheduled(progress: Mapping[str, Any], spec: JobSpec) -> int:
     tickets_between: int = (evaluation.every_epochs or 0) * (progress.get("batches_per_epoch") or 0)
     if not tickets_between:
         return 0
-    scheduled, tickets_since = divmod(_finished_batches(progress), tickets_between)
+    scheduled, tickets_since = divmod(finished_batches(progress), tickets_between)
     return scheduled if tickets_since < spec.aggregation.workers else 0
 
 
@@ -247,7 +248,7 @@ def _data_shards(progress: Mapping[str, Any], spec: JobSpec) -> tuple[dict[int, 
     total = totals.pop() if len(totals) == 1 else spec.aggregation.total
     known = {index: shard for index, shard in stored.items() if index < total}
     missing = total - len(known)
-    unaccounted = max(0, _finished_batches(progress) - sum(shard.position for shard in known.values()))
+    unaccounted = max(0, finished_batches(progress) - sum(shard.position for shard in known.values()))
     estimate = _ShardWithState(unaccounted // max(1, missing), None)
     shards = {}
     for index in range(total):

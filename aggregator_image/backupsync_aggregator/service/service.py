@@ -43,7 +43,7 @@ from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
-from backupsync_aggregator.checkpoints.migration import MAY_LACK_BUFFERS, with_buffers
+from backupsync_aggregator.checkpoints.migration import MAY_LACK_BUFFERS, finished_batches, with_buffers
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
 from backupsync_aggregator.checkpoints.rollback import abandoned_best_warning
 from backupsync_aggregator.checkpoints.saver import Checkpoints, SaveHooks, Saver
@@ -539,7 +539,7 @@ class Service:
             pace=self._schedule.pace,
         )
         if self._spec.checkpoint.is_branch:
-            finished = self._round.next_ticket - len(self._round.returned)
+            finished = finished_batches(loaded.progress)
             line = msgspec.structs.replace(line, examples=self._round.examples, finished=finished)
         self._recorder.open(None if self._recorder.exists else self._header(), line)
         if rollback_warning is not None:
