@@ -45,6 +45,22 @@ class Train(backupsync.Program):
     def loss(self, model, batch):
         model.scale.mul_(0.99)
         return (model(batch[0]) - batch[1]).square().mean()
+
+class OwnOptimizer(Train):
+    def __init__(self, decay_from=1.0):
+        super().__init__()
+        self.decay_from = decay_from
+
+    def optimizer(self, model):
+        head = model.rest[2]
+        others = [head.bias, *model.rest[0].parameters()]
+        return [torch.optim.Muon([head.weight], lr=0.02), torch.optim.AdamW(others, lr=0.01)]
+
+    def schedule(self, optimizer, step):
+        muon = optimizer[0].param_groups[0]
+        muon["momentum"] = 0.5 + step.iteration / 100
+        if step.progress > self.decay_from:
+            muon["lr"] = muon["initial_lr"] * (1 - step.progress) / (1 - self.decay_from)
 """
 LENGTH = 24
 FORK = 12
@@ -57,10 +73,10 @@ TRAINING = {
 }
 
 
-def write(job, *, args=(), aggregation=(), checkpoint=(), **training):
+def write(job, *, program="Train", args=(), aggregation=(), checkpoint=(), **training):
     (job.directory / "train.py").write_text(PROGRAM)
     return job.write(
-        program={"entrypoint": "train:Train", "args": dict(args)},
+        program={"entrypoint": f"train:{program}", "args": dict(args)},
         aggregation=dict(aggregation),
         training=TRAINING | training,
         checkpoint={"everyIterations": 6, "keep": 5} | dict(checkpoint),
@@ -157,6 +173,28 @@ def test_a_cool_down_follows_its_own_schedule_and_resumes_without_its_source(mai
     assert [line.iteration for line in branch.lines(Resumed)] == [FORK, 18]
     assert [line.iteration for line in branch.updates()] == list(range(FORK, 20))
     assert [branch.report[figure] for figure in ("iterations", "resumes", "coverage")] == [20, 1, 1]
+
+
+def test_a_cool_down_of_a_programs_optimizer_equals_a_run_that_had_planned_it(jobs):
+    own = {"program": "OwnOptimizer", "optimizer": None, "schedule": None}
+    cooling = own | {"args": {"decay_from": FORK / 16}, "iterations": 16}
+    stable = write(jobs("main"), aggregation={"shards": 2}, **own)
+    assert stable.run() == 0, stable.explain()
+    planned = write(jobs("planned"), **cooling)
+    assert planned.run() == 0, planned.explain()
+
+    branch = write(beside(stable, jobs("cool-down")), checkpoint={"from": SOURCE}, **cooling)
+    assert branch.run() == 0, branch.explain()
+
+    assert [line.learning_rate for line in branch.updates()] == pytest.approx([0.02, 0.015, 0.01, 0.005])
+    assert_same_models(branch, planned)
+    assert_replays(branch)
+
+
+def test_a_branch_whose_epochs_are_already_over_is_refused(main, jobs):
+    branch = beside(main, jobs("over"))
+    assert write(branch, checkpoint={"from": SOURCE}, iterations=None, epochs=1).run() == 1
+    assert mentions(branch.explain(), "spec.training.epochs = 1", "set it to 2")
 
 
 def test_a_branch_of_a_running_job_obeys_changed_data(jobs):

@@ -1,6 +1,9 @@
 """The report of a resumed run does not count the iterations that were rolled back."""
 
+import pytest
+
 from backupsync.report import from_trace
+from backupsync.report.trace_accumulator import Accumulator
 from backupsync.trace import Ended, Evaluation, Gradient, Header, Iteration, Line, Resized, Resumed
 
 
@@ -68,3 +71,18 @@ def test_the_start_time_is_kept_even_if_the_first_iteration_was_lost():
     again = [line for line in rest[:3] if isinstance(line, Iteration)]
     late = [Iteration(**{f: getattr(again[0], f) for f in again[0].__struct_fields__} | {"at": 12.0})]
     assert from_trace([header, *lost_all, *late]).wall_seconds == 12.0
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_branch_that_is_resumed_counts_only_its_own_data_and_time(is_compacted):
+    header, *rest = lines()
+    begun = Resumed(at=1, epoch=1, iteration=1, next_ticket=1, examples=10, finished=1)
+    first = rest[3:12]
+    again = rest[14:]
+    if is_compacted:
+        trace = [header, Accumulator.of([header, begun, *first]).sums().line(4.0), *again]
+    else:
+        trace = [header, begun, *first, *again]
+    report = from_trace(trace)
+    assert (report.iterations, report.own_iterations, report.examples, report.resumes) == (4, 3, 40, 1)
+    assert (report.workers[0].accepted, report.coverage, report.examples_per_second) == (3, 1.0, 10)
