@@ -101,7 +101,8 @@ def spec_of(row):
                 section = section.setdefault(name, {})
             section[field] = value
     if row.get("program") == "methods":
-        spec["program"]["args"]["optimizer"] = spec["training"].pop("optimizer")
+        spec["program"]["args"]["optimizer"] = optimizer
+        spec["training"]["optimizer"] = None
     if row.get("steps") and row.get(
         "backups"
     ):  # the trace omits how far a dropped ticket moved the optimizer

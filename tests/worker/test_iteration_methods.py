@@ -11,6 +11,7 @@ from torch import nn
 from backupsync import ProgramError, current_iteration
 from backupsync.wire.messages import Assign, Commit
 from backupsync_worker.main import train
+from backupsync_worker.optimizer.arguments import record_arguments
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.session import _sessions
 from backupsync_worker.training.iteration import Iteration, Step
@@ -140,6 +141,7 @@ def test_the_progress_of_a_job_without_a_length_is_refused(step):
 
 @pytest.fixture(scope="module")
 def adam():
+    record_arguments()
     model = nn.Linear(2, 1)
     groups = [{"params": [model.weight]}, {"params": [model.bias]}]
     return ProgramOptimizer(torch.optim.AdamW(groups, lr=0.5), model, has_schedule=True)
