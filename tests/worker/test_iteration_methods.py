@@ -139,7 +139,7 @@ def test_the_progress_of_a_job_without_a_length_is_refused(step):
     assert mentions(str(refusal.value), "progress", "length is unknown", "spec.training.iterations")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def adam():
     record_arguments()
     model = nn.Linear(2, 1)
@@ -178,8 +178,7 @@ def test_a_schedule_that_fails_or_sets_an_unusable_value_is_refused(adam, method
 
 
 @pytest.mark.parametrize("change", [list.pop, lambda groups: groups.append(dict(groups[0]))])
-def test_a_schedule_that_adds_or_removes_a_group_is_refused(adam, change, monkeypatch):
-    monkeypatch.setattr(adam.returned, "param_groups", list(adam.returned.param_groups))
+def test_a_schedule_that_adds_or_removes_a_group_is_refused(adam, change):
     with pytest.raises(ProgramError, match="which parameters its optimizer has"):
         ProgramSchedule(lambda optimizer, _: change(optimizer.param_groups), adam).values(Step(0, 0))
 
