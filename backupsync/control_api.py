@@ -371,6 +371,8 @@ class AggregatorStatus(TrainingMetrics, frozen=True, kw_only=True):
     rate: float = 0.0
     """Recent iterations per second."""
     learning_rate: float | None = None
+    parameter_groups: str = ""
+    """A line on the optimizer's parameter groups, with their rates; empty until they are known."""
     went_back_to: int | None = None
     """The iteration to which this aggregator has gone back because of `checkpoint.resumeIteration`."""
     evaluation_problem: str = ""

@@ -175,6 +175,7 @@ class StatusSources:
     metrics: Metrics
     refusals: RefusalLog
     version_conflict: Callable[[], str]
+    parameter_groups: Callable[[], str]
     went_back_to: Callable[[], int | None]
     advisor: BackupAdvisor
     scripts: ScriptReports
@@ -334,6 +335,7 @@ class StatusPublisher:
             loss=recorder.loss,
             time_breakdown=self._remarks.breakdown(),
             learning_rate=recorder.learning_rate,
+            parameter_groups=self._sources.parameter_groups(),
             went_back_to=self._sources.went_back_to(),
             gradient_norm=recorder.gradient_norm,
             best=self._sources.saver.best.written,

@@ -203,6 +203,12 @@ PODS_REPLACED = groups.EVENTS.declare(
     "pod before it has a new one. This does not count against `backoffLimit`.",
     remedy="If all pods are replaced, check that the workers and the operator can reach the aggregator.",
 )
+PARAMETER_GROUPS = groups.EVENTS.declare(
+    "ParameterGroups",
+    "An aggregator has begun to train. For each of the optimizer's first six parameter groups, the message "
+    "gives the class, the `lr` before any schedule, the number of trainable tensors and the first of them. "
+    "The aggregator's log has all groups. The job reports the rate of the first group that has a tensor.",
+)
 TRAINING_RESUMED = groups.EVENTS.declare(
     "TrainingResumed",
     "A DDP job has completed its first iteration after a [restart](#workersrestarted). The message says how "

@@ -176,9 +176,16 @@ SCHEDULE_DIFFERS = groups.TRAINING_WARNINGS.declare(
     "ScheduleDiffers",
     "A length in `training.schedule` does not match the job's, so a cosine stops halfway or rises again. Or "
     "the learning rate decays too early because the schedule was written to step once per epoch; or the job "
-    "ends during warmup; or a cyclic schedule overrides the optimizer's learning rate or momentum. The "
+    "ends during warmup; or a cyclic schedule overrides a parameter group's rate or momentum. The "
     "schedule is applied as torch would apply it.",
     remedy="Omit the length, and the schedule ends with the job. Other numbers count updates.",
+)
+RATE_UNUSED = groups.TRAINING_WARNINGS.declare(
+    "RateUnused",
+    "Every trainable parameter is in one of `training.optimizer.groups` that has its own `lr`, so a change "
+    "of `training.optimizer.lr` does not reach any.",
+    remedy="Edit the groups' rates instead. To end the warning, remove `lr` from one group, and write it "
+    "into `optimizer.lr`.",
 )
 FIGURES_NOT_FINITE = groups.TRAINING_WARNINGS.declare(
     "FiguresNotFinite",

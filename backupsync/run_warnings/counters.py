@@ -296,6 +296,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
                 # An earlier version only warned of this. The job's next end fails if it still holds.
                 self.noticed.pop(reasons.NO_BEST_MODEL, None)
                 self.noticed.pop(reasons.RESUME_ITERATION_USED, None)  # each aggregator checks this itself
+                self.noticed.pop(reasons.RATE_UNUSED, None)  # and this
                 self.noticed.pop(reasons.BEST_MODEL_ABANDONED, None)  # the job may go back again
                 self.restart_advice()
             case Unsaved():

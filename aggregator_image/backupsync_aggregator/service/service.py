@@ -97,12 +97,14 @@ from backupsync_aggregator.service.saved_state import (
 from backupsync_aggregator.status import JobIdentity, StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import Store, StoreFactory
 from backupsync_aggregator.store.in_process import InProcessStore
+from backupsync_aggregator.store.interface import ParameterStore
 from backupsync_aggregator.store.lr_schedule_position import SchedulePosition
 from backupsync_aggregator.telemetry.clocks import Clock, VirtualClock
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.slowdown_monitor import SlowdownMonitor
 from backupsync_aggregator.telemetry.traffic import traffic_of
+from backupsync_aggregator.tensors.group_listing import listed_groups, summarize_groups
 from backupsync_aggregator.worker_messenger import Messenger
 
 _log = logging.getLogger(__name__)
@@ -123,6 +125,7 @@ class Service:
     def __init__(self, launch: AggregatorLaunch, spec: JobSpec, claim: Claim, memory: MemoryReporter) -> None:
         self._rollback = rollback_of(launch, spec, claim)
         self._went_back_to: int | None = None
+        self._parameter_groups = ""
         loaded = load_checkpoint(launch, spec, claim, memory, self._rollback)
         self._source = None if loaded else load_warm_start(spec, launch.checkpoint_directory)
         self._incomplete: LoadedCheckpoint | None = None
@@ -348,6 +351,7 @@ class Service:
             metrics=self._metrics,
             refusals=refusals,
             version_conflict=lambda: self._handshake.auth.version_conflict,
+            parameter_groups=lambda: self._parameter_groups,
             went_back_to=lambda: self._went_back_to,
             advisor=self._advisor,
             scripts=scripts,
@@ -435,6 +439,17 @@ class Service:
     def _adopt_optimizer(self, description: OptimizerDescription) -> None:
         if self._executor.store is not None:  # the job has resumed with its checkpoint's optimizer
             self._executor.store.adopt_optimizer(description)
+            self._report_optimizer(self._executor.store)
+
+    def _report_optimizer(self, store: ParameterStore) -> None:
+        """Log the optimizer's parameter groups, and warn about rates and schedules that seem unintended."""
+        optimizer = store.spec.training.optimizer or store.parameters.optimizer
+        groups = listed_groups(optimizer, store.parameters.schema)
+        for group in groups:
+            _log.info("parameter group: %s", group)
+        self._parameter_groups = summarize_groups(groups)
+        for notice in self._schedule.warnings(store, self._clock.now()):
+            self._recorder.write(notice)
 
     def _warn(self, remarks: Iterable[Remark]) -> None:
         for remark in remarks:
@@ -618,8 +633,8 @@ class Service:
         self._recorder.write(
             traffic_of(schema, aggregation, self._launch.endpoint, self._round.iteration, at)
         )
-        for notice in self._schedule.warnings(store, self._clock.now()):
-            self._recorder.write(notice)
+        if not self._spec.has_program_optimizer or self._optimizer.description is not None:
+            self._report_optimizer(store)  # otherwise the first worker may bring edited values
         self._loop.feed(DataLength(self._batches_per_epoch))
 
     def _save_lasting_files(self) -> None:

@@ -15,6 +15,7 @@ from backupsync.gradient_noise import NoiseMeter
 from backupsync.spec import JobSpec, ManifestError
 from backupsync.trace import Noticed, Pace, read_trace
 from backupsync_aggregator.store.interface import ParameterStore
+from backupsync_aggregator.tensors.group_listing import unused_rate
 from backupsync_aggregator.tensors.learning_rate import LearningRate, pace_of, paces_of
 from backupsync_aggregator.tensors.schedule_checks import (
     learning_rate_warning,
@@ -98,19 +99,30 @@ class SchedulePosition:
         return self._spec.training.batch_size / self._batch_size
 
     def warnings(self, store: ParameterStore, at: float) -> list[Noticed]:
-        """Return a warning if the learning-rate schedule does not fit the job, as a list of trace lines.
+        """Return the warnings about the learning rate and its schedule, as trace lines.
 
-        `at` is the line's timestamp. The list is empty if the schedule fits, or if a trace is being replayed.
+        `at` is their timestamp. There are none if a trace is being replayed.
         """
-        spec = store.spec
-        warning = learning_rate_warning(
-            spec.training, self.pace.steps if self.pace else None, spec.reference_workers
-        )
-        if warning is None or self._replayed is not None:
+        if self._replayed is not None:
             return []
-        updates = store.parameters.updates
+        training = store.spec.training
+        parameters = store.parameters
+        steps = self.pace.steps if self.pace else None
+        warnings = [
+            learning_rate_warning(
+                training, steps, store.spec.reference_workers, parameters.program_optimizer
+            ),
+            unused_rate(training.optimizer, parameters.schema) if training.optimizer else None,
+        ]
         return [
-            Noticed(at=at, iteration=updates, reason=warning.reason, fact=warning.fact, remedy=warning.remedy)
+            Noticed(
+                at=at,
+                iteration=parameters.updates,
+                reason=warning.reason,
+                fact=warning.fact,
+                remedy=warning.remedy,
+            )
+            for warning in filter(None, warnings)
         ]
 
     def state(self) -> dict[str, Any]:

@@ -1,7 +1,8 @@
 """Checks `OneCycleLR` and `CyclicLR`, which replace each parameter group's rate and momentum by their own.
 
 A list of theirs has one entry for the parameters that match no group, and then one for each of
-`optimizer.groups`. A manifest does not show that order, so its groups must confirm it.
+`optimizer.groups`. A manifest does not show that order, so its groups must confirm it. For a program's
+optimizer, the entries follow its groups.
 """
 
 from collections.abc import Iterator
@@ -12,9 +13,11 @@ from backupsync.optim.arguments import numbers
 from backupsync.optim.optimizer import assign_groups
 from backupsync.reasons import Remark
 from backupsync.spec import OptimizerSpec, Problem
+from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.lr_schedulers import ScheduleConfig
 from backupsync_aggregator.tensors.optimizer_checks import FIELD as OPTIMIZER
 
+AnyOptimizer = OptimizerSpec | OptimizerDescription
 _RATES: Final = ("max_lr", "base_lr")
 PER_GROUP: Final = (*_RATES, "max_momentum", "base_momentum")
 """The scheduler arguments that may be a list with one value for each parameter group."""
@@ -62,7 +65,7 @@ def _list_remedy(name: str, settings: list[_Setting]) -> str:
     )
 
 
-def overridden_setting(field: str, config: ScheduleConfig, optimizer: OptimizerSpec) -> Remark | None:
+def overridden_setting(field: str, config: ScheduleConfig, optimizer: AnyOptimizer) -> Remark | None:
     """Return a warning if the schedule at `field` replaces a rate or momentum of the optimizer or a group."""
     if config["name"] not in _MOMENTUM_RANGES:
         return None
@@ -70,7 +73,7 @@ def overridden_setting(field: str, config: ScheduleConfig, optimizer: OptimizerS
     return next(_overridden(field, given, optimizer), None)
 
 
-def _overridden(field: str, given: ScheduleConfig, optimizer: OptimizerSpec) -> Iterator[Remark]:
+def _overridden(field: str, given: ScheduleConfig, optimizer: AnyOptimizer) -> Iterator[Remark]:
     name = given["name"]
     when = " while it runs" if ".schedulers." in field else ""
     rates = _rates(optimizer)
@@ -79,7 +82,7 @@ def _overridden(field: str, given: ScheduleConfig, optimizer: OptimizerSpec) -> 
             continue
         fact = f"{rate.field} = {rate.value:g} has no effect: {name} sets the learning rate{when}"
         remedy = f"tune {field}.max_lr, and give optimizer.lr the same value"
-        if index:
+        if index or isinstance(optimizer, OptimizerDescription):
             remedy = f"to keep each group's rate, set {field}.max_lr to {[own.value for own in rates]}"
         yield Remark(reasons.SCHEDULE_DIFFERS, fact, remedy)
     if not given.get("cycle_momentum", True):
@@ -97,27 +100,33 @@ def _entry(argument: Any, group: int) -> Any:
     return argument[group] if isinstance(argument, list) else argument
 
 
-def _rates(optimizer: OptimizerSpec) -> list[_Setting]:
-    groups = assign_groups(optimizer, ())
+def _rates(optimizer: AnyOptimizer) -> list[_Setting]:
     return [
-        _Setting(f"{_owner(optimizer, index, 'lr')}.lr", group.keywords["lr"])
-        for index, group in enumerate(groups)
+        _Setting(_field(optimizer, index, "lr"), settings["lr"])
+        for index, settings in enumerate(_group_settings(optimizer))
     ]
 
 
-def _momenta(optimizer: OptimizerSpec) -> list[_Setting]:
-    momenta = []
-    for index, group in enumerate(assign_groups(optimizer, ())):
-        if "betas" in group.keywords:
-            setting = _Setting(f"{_owner(optimizer, index, 'betas')}.betas[0]", group.keywords["betas"][0])
-        else:
-            field = f"{_owner(optimizer, index, 'momentum')}.momentum"
-            setting = _Setting(field, group.keywords.get("momentum"))
-        momenta.append(setting)
-    return momenta
+def _momenta(optimizer: AnyOptimizer) -> list[_Setting]:
+    return [
+        _Setting(f"{_field(optimizer, index, 'betas')}[0]", settings["betas"][0])
+        if isinstance(settings.get("betas"), list)
+        else _Setting(_field(optimizer, index, "momentum"), settings.get("momentum"))
+        for index, settings in enumerate(_group_settings(optimizer))
+    ]
 
 
-def _owner(optimizer: OptimizerSpec, index: int, argument: str) -> str:
-    """Return the section of the manifest from which the group `index` of `assign_groups` has `argument`."""
-    is_overridden = index > 0 and argument in optimizer.groups[index - 1].overrides
-    return f"{OPTIMIZER}.groups.{index - 1}" if is_overridden else OPTIMIZER
+def _group_settings(optimizer: AnyOptimizer) -> list[dict[str, Any]]:
+    if isinstance(optimizer, OptimizerSpec):
+        return [group.keywords for group in assign_groups(optimizer, ())]
+    # A program's groups hold their class's defaults too, and a default momentum was not asked for.
+    return [{"lr": group.settings["lr"]} for group in optimizer.groups]
+
+
+def _field(optimizer: AnyOptimizer, index: int, argument: str) -> str:
+    """Return the name of the place from which the group `index` has `argument`."""
+    if isinstance(optimizer, OptimizerDescription):
+        return f"the program's param_groups[{index}][{argument!r}]"
+    if index > 0 and argument in optimizer.groups[index - 1].overrides:
+        return f"{OPTIMIZER}.groups.{index - 1}.{argument}"
+    return f"{OPTIMIZER}.{argument}"

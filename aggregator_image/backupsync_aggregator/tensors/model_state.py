@@ -61,7 +61,7 @@ class UpdateResult:
     """The statistics of one optimizer step, such as its learning rate and its number of examples."""
 
     learning_rate: float
-    """The update's learning rate for the parameters that match none of the manifest's parameter groups."""
+    """The update's learning rate in the first parameter group that has a trainable tensor."""
     examples: int
     scale: float = 1.0
     """The factor by which the mean gradient was multiplied to clip its norm; 1 if it was not clipped."""

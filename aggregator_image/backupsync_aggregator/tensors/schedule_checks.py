@@ -20,7 +20,13 @@ from backupsync.optim.arguments import (
 from backupsync.reasons import Remark
 from backupsync.spec import OptimizerSpec, Problem, ScheduleSpec, TrainingSpec
 from backupsync.spec.suggestions import in_program_or_ddp_mode
-from backupsync_aggregator.tensors.cyclic_schedule_checks import PER_GROUP, list_problems, overridden_setting
+from backupsync.wire.optimizer_description import OptimizerDescription
+from backupsync_aggregator.tensors.cyclic_schedule_checks import (
+    PER_GROUP,
+    AnyOptimizer,
+    list_problems,
+    overridden_setting,
+)
 from backupsync_aggregator.tensors.lr_schedulers import (
     COMBINED,
     FRACTIONS,
@@ -240,20 +246,26 @@ def _failure(optimizer: OptimizerSpec, schedule: ScheduleSpec) -> str | None:
     return None
 
 
-def learning_rate_warning(training: TrainingSpec, steps: int | None, reference_workers: int) -> Remark | None:
+def learning_rate_warning(
+    training: TrainingSpec,
+    steps: int | None,
+    reference_workers: int,
+    program_optimizer: OptimizerDescription | None = None,
+) -> Remark | None:
     """Return the first warning about probably unintended learning-rate settings, or None.
 
     An example is a warmup that outlasts the job. `steps` is the job's length in scheduler steps, if known,
     and `reference_workers` the number of mini-batches per scheduler step.
     """
+    optimizer = training.optimizer or program_optimizer
     if steps is None:
-        return _overridden(training)
+        return _overridden(training.schedule, optimizer)
     return (
         length_mismatch(training.schedule, steps)
         or _unfit_phases(training.schedule, steps)
         or _unfinished_warmup(training, steps * reference_workers * training.batch_size)
-        or _early_end(training, steps)
-        or _overridden(training)
+        or _early_end(training.schedule, optimizer, steps)
+        or _overridden(training.schedule, optimizer)
     )
 
 
@@ -274,12 +286,12 @@ def _unfit_phases(schedule: ScheduleSpec | None, steps: int) -> Remark | None:
     return Remark(reasons.SCHEDULE_DIFFERS, fact, "omit num_stable_steps to make the decay end with the job")
 
 
-def _overridden(training: TrainingSpec) -> Remark | None:
+def _overridden(schedule: ScheduleSpec | None, optimizer: AnyOptimizer | None) -> Remark | None:
     """Return a warning if a cyclic schedule overrides a learning rate or momentum, or None."""
-    if training.schedule is None or training.optimizer is None:
+    if schedule is None or optimizer is None:
         return None
-    parts = schedule_parts(FIELD, schedule_config(training.schedule))
-    warnings = (overridden_setting(field, part, training.optimizer) for field, part in parts)
+    parts = schedule_parts(FIELD, schedule_config(schedule))
+    warnings = (overridden_setting(field, part, optimizer) for field, part in parts)
     return next(filter(None, warnings), None)
 
 
@@ -294,18 +306,18 @@ def _unfinished_warmup(training: TrainingSpec, examples: int) -> Remark | None:
     return Remark(reasons.SCHEDULE_DIFFERS, fact, "lower warmup.examples")
 
 
-def _early_end(training: TrainingSpec, steps: int) -> Remark | None:
+def _early_end(spec: ScheduleSpec | None, optimizer: AnyOptimizer | None, steps: int) -> Remark | None:
     """Return a warning if the schedule seems to be written for one step per epoch, and otherwise None.
 
     The sign is a learning rate that stays almost zero for at least the last half of the simulated steps.
     """
-    if training.schedule is None or training.optimizer is None:
+    if spec is None or optimizer is None:
         return None
-    schedule = Schedule(training.optimizer, training.schedule)
+    schedule = Schedule(optimizer, spec)
     rates = []
     for step in range(min(steps, _MAX_TRIAL_STEPS)):
         schedule.advance(step, steps)
-        rates.append(float(schedule.groups()[0]["lr"]))
+        rates.append(max(float(group["lr"]) for group in schedule.groups()))
     highest = max(rates, default=0.0)
     end = max((step for step, rate in enumerate(rates, 1) if rate * _ZERO_RATIO > highest), default=0)
     if 2 * end > len(rates):

@@ -48,9 +48,9 @@ def record_time(draft: PlanBuilder) -> None:
 def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
     """Return the job's time totals, with the training time that a new aggregator must repeat added.
 
-    That is the time since the checkpoint from which it resumes. An event says from which iteration training
-    continues. Nothing is counted if the user has asked to go back, or in a DDP job, whose aggregator cannot
-    see from which step the script has resumed.
+    That is the time since the checkpoint from which it resumes. Events name its parameter groups, and the
+    iteration from which training continues. Nothing is counted if the user has asked to go back, or in a DDP
+    job, whose aggregator cannot see from which step the script has resumed.
     """
     agg = draft.last_aggregator_status
     latest = agg or draft.status.progress
@@ -60,6 +60,8 @@ def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
         return structs.replace(account, reached_iteration=latest.iteration)
     if agg is None or not (agg.is_training or agg.phase == "Succeeded"):
         return account
+    if agg.parameter_groups:
+        draft.emit_event("Normal", reasons.PARAMETER_GROUPS, agg.parameter_groups)
     resumed_at = min(agg.iteration, agg.checkpoint_iteration or 0)
     if agg.went_back_to is not None:
         resumed_at = agg.went_back_to

@@ -8,6 +8,7 @@ from message_facts import mentions
 from torch.optim import lr_scheduler
 
 from backupsync.spec import TrainingSpec
+from backupsync.wire.optimizer_description import DescribedGroup, DescribedOptimizer, OptimizerDescription
 from backupsync_aggregator.tensors.lr_schedulers import WARMUP_SCHEDULES
 from backupsync_aggregator.tensors.schedule_checks import learning_rate_warning
 from backupsync_aggregator.tensors.shadow_schedule import Schedule
@@ -212,3 +213,14 @@ def test_a_wrong_argument_of_a_transformers_schedule_is_refused(schedule, facts)
 def test_the_manual_lists_every_schedule_of_transformers():
     manual = (Path(__file__).parents[3] / "docs/reference/manifest.md").read_text(encoding="utf-8")
     assert [name for name in WARMUP_SCHEDULES if f"`{name}`" not in manual] == []
+
+
+@pytest.mark.parametrize(("max_lr", "warns"), [(0.1, True), ([0.001, 0.1], False)])
+def test_a_cyclic_schedule_that_overrides_a_programs_rates_causes_a_warning(max_lr, warns):
+    groups = tuple(DescribedGroup(0, (str(rate),), {"lr": rate, "momentum": 0}) for rate in (0.001, 0.1))
+    description = OptimizerDescription((DescribedOptimizer("torch.optim", "SGD", {}),), groups)
+    spec = training(ONE_CYCLE | {"max_lr": max_lr}).model_copy(update={"optimizer": None})
+    assert validate_training(spec) == []
+    warning = learning_rate_warning(spec, STEPS, 1, description)
+    assert bool(warning) == warns
+    assert not warns or mentions(warning.message, "param_groups[0]", "0.001", "max_lr", "[0.001, 0.1]")
