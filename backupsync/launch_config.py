@@ -246,6 +246,8 @@ class ShardLaunch(ServerLaunch, frozen=True, kw_only=True):
     """ZeroMQ endpoint for the workers: ipc://PATH, or tcp://HOST:PORT, where port 0 picks a free one. With
     the host `*`, workers are given the address from which the shard reaches the aggregator."""
     threads: int = 1
+    elementwise_threads: int | UnsetType = UNSET
+    """Takes the place of `threads` if the program's optimizer turns out to be elementwise."""
     checkpoint_directory: str | None = None
     """The directory of the aggregator's checkpoints, if this parameter shard can write there too; else
     None."""

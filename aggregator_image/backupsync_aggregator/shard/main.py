@@ -141,7 +141,8 @@ class Shard:
 
     def _empty_state(self) -> ShardState:
         launch = self._launch
-        return ShardState(self._spec, launch.threads, CheckpointWriter(launch.checkpoint_directory))
+        writer = CheckpointWriter(launch.checkpoint_directory)
+        return ShardState(self._spec, launch.threads, writer, launch.elementwise_threads or 0)
 
     def _connect(self, endpoint: str) -> ClientLink[shard.PrimaryToMirror]:
         address = Address(endpoint, self._connector.server_key, f"the shard at {endpoint}")

@@ -33,6 +33,7 @@ from backupsync_aggregator.tensors.gradient_mean import (
     WeightedGradient,
     sum_dtype,
 )
+from backupsync_aggregator.tensors.job_optimizer import only_elementwise
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.parallel import EarlyRead
 from backupsync_aggregator.tensors.update_plan import UpdatePlan
@@ -115,13 +116,20 @@ class CopiedState:
 class ShardState:
     """Holds a shard's slice of the model and optimizer, averages its gradients and steps the optimizer."""
 
-    def __init__(self, spec: JobSpec, threads: int, writer: CheckpointWriter | None = None) -> None:
+    def __init__(
+        self,
+        spec: JobSpec,
+        threads: int,
+        writer: CheckpointWriter | None = None,
+        elementwise_threads: int = 0,
+    ) -> None:
         self._spec = spec
-        self._threads = threads
+        self._whole_tensor_threads = threads
+        self._elementwise_threads = max(threads, elementwise_threads)
         self._writer = writer or CheckpointWriter(None)
         self.wire = spec.aggregation.wire
         """The manifest's settings, with the dtype that the aggregator has chosen for the model."""
-        self._pool = ThreadPoolExecutor(threads)
+        self._pool = ThreadPoolExecutor(self._elementwise_threads)
         self._model: ModelState | None = None
         self._written: dict[str, torch.Tensor] = {}
         """The tensors that the shard has been sent, by name, until a later command (such as a restore or a
@@ -131,6 +139,12 @@ class ShardState:
         """A cache of the shard's parameters and optimizer state, under their keys in a checkpoint. It is
         reset to None whenever they change."""
         self._mean: GradientMean | None = None
+
+    @property
+    def _threads(self) -> int:
+        if only_elementwise(self.model.optimizer):
+            return self._elementwise_threads
+        return self._whole_tensor_threads
 
     @property
     def mean_dtype(self) -> torch.dtype:

@@ -65,17 +65,17 @@ is idle during an update, and the clouds' smallest GPU nodes have four CPUs."""
 
 
 def environment(
-    context: JobContext, replica: ReplicaId, threads: dict[str, int], gpus: int = 0
+    context: JobContext, replica: ReplicaId, threads: dict[str, int], resources: Mapping[str, Any]
 ) -> list[dict[str, Any]]:
     """Return the environment variables of a replica's main container, with its launch configuration.
 
-    `threads` is the number of intra-op threads for each role, and `gpus` the container's number of GPUs.
+    `threads` is the number of intra-op threads for each role, and `resources` are the container's.
     """
     if replica.role == "worker":
         launch = _worker(context, replica, threads["worker"])
-        launched = to_environment(structs.replace(launch, gpus=gpus or UNSET))
+        launched = to_environment(structs.replace(launch, gpus=gpus_of(resources) or UNSET))
     elif replica.role == "shard":
-        launched = to_environment(_shard(context, replica, threads["shard"]))
+        launched = to_environment(_shard(context, replica, threads["shard"], resources))
     else:
         launched = to_environment(_aggregator(context, replica, threads))
     if context.runs_program(replica.role):
@@ -116,11 +116,16 @@ def shard_threads(optimizer: OptimizerSpec | None, resources: Mapping[str, Any])
     Without a CPU limit, it may get more threads than it requests CPUs. That applies only to an elementwise
     optimizer, because with any other, each thread would need more memory.
     """
+    if optimizer is not None and steps_elementwise(optimizer):
+        return _elementwise_threads(resources)
+    return threads_of({"resources": resources})
+
+
+def _elementwise_threads(resources: Mapping[str, Any]) -> int:
+    """Return the threads of a shard with these container resources, if its optimizer is elementwise."""
     threads = threads_of({"resources": resources})
     has_limit = "cpu" in (resources.get("limits") or {})
-    if has_limit or optimizer is None or not steps_elementwise(optimizer):
-        return threads
-    return max(threads, _UNLIMITED_SHARD_THREADS)
+    return threads if has_limit else max(threads, _UNLIMITED_SHARD_THREADS)
 
 
 def gpus_of(resources: Mapping[str, Any]) -> int:
@@ -137,7 +142,9 @@ def _aggregator_endpoint(context: JobContext, port: int) -> str:
     return f"tcp://{names.service_name(context.name)}.{context.namespace}.svc:{port}"
 
 
-def _shard(context: JobContext, replica: ReplicaId, threads: int) -> ShardLaunch:
+def _shard(
+    context: JobContext, replica: ReplicaId, threads: int, resources: Mapping[str, Any]
+) -> ShardLaunch:
     return ShardLaunch(
         **_common(context),
         **_optimizer_directories(context),
@@ -147,6 +154,7 @@ def _shard(context: JobContext, replica: ReplicaId, threads: int) -> ShardLaunch
         checkpoint_directory=context.place.directory if context.writes_checkpoints("shard") else None,
         listen=f"tcp://*:{names.SHARD_WIRE_PORT}",
         threads=threads,
+        elementwise_threads=_elementwise_threads(resources) if context.runs_program("shard") else UNSET,
     )
 
 

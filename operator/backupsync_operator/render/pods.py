@@ -231,7 +231,7 @@ def _complete_containers(context: JobContext, replica: ReplicaId, spec: dict[str
     """Add what BackupSync needs, such as resources and variables, to the main container in a pod's `spec`."""
     containers = spec["containers"]
     threads: dict[str, int] = {role: _threads(context, role) for role in ("worker", replica.role)}
-    variables = environment(context, replica, threads, gpus_of(_resources(context, replica.role)))
+    variables = environment(context, replica, threads, _resources(context, replica.role))
     for index, container in enumerate(containers):
         if container.get("name") == replica.role:
             if resources := _resources(context, replica.role):

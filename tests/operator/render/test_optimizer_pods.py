@@ -117,6 +117,20 @@ def test_the_aggregators_own_image_wins(role):
     assert container(made, role)["image"] == "small:1"
 
 
+def test_a_shard_gets_the_manifests_threads_for_either_kind_of_optimizer():
+    def threads_with(name):
+        training = {"iterations": 1, "batchSize": 1, "optimizer": {"name": name, "lr": 0.1}}
+        context = context_of({"aggregation": {"workers": 2, "shards": 2}, "training": training})
+        return environment(pod(context, ReplicaId("shard", 0, 1)), ShardLaunch).threads
+
+    launch = environment(render("shard"), ShardLaunch)
+    assert (
+        (launch.threads, launch.elementwise_threads)
+        == (threads_with("Muon"), threads_with("AdamW"))
+        == (1, 4)
+    )
+
+
 def test_arguments_do_not_start_the_worker_images_entry_point():
     made = render("aggregator", **template_of("aggregator", {"args": ["--verbose"]}))
     assert container(made, "aggregator")["command"][-1] == "backupsync_aggregator"
