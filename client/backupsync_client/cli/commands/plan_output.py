@@ -168,6 +168,8 @@ def _failover(run: TraceStats) -> Iterator[str]:
     It suggests standby shards where they apply, and a stable node for the aggregator.
     """
     spec = run.job.spec
+    if spec.has_program_optimizer and not spec.aggregation.shard_replicas:
+        yield "\nIf the program's optimizer couples its tensors, as Lamb does, the job cannot have shards."
     gets_mirrors = gets_auto_shards(run) and spec.aggregation.mirror_shards is None
     if not (spec.has_mirrors or gets_mirrors):
         yield (
