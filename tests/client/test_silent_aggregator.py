@@ -141,6 +141,7 @@ def test_the_figures_return_with_the_aggregator(make_world):
 def test_only_a_running_job_shows_its_time_remaining(phase):
     world = training(World())
     world.status = structs.replace(world.status, phase=phase)
-    table, _, statuses = views_of(world)
+    table, lines, statuses = views_of(world)
+    assert ["eta 1:15" in line for line in lines] == [phase == "Running"] * 2
     assert ("1m15s" in table) == (phase == "Running")
     assert ["1:15 left" in text for text in statuses] == [phase == "Running"] * 2

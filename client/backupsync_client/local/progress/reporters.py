@@ -242,6 +242,7 @@ def progress_line(snapshot: Snapshot) -> str:
     aggregation = snapshot.job.spec.aggregation
     total_workers = sum(aggregation.in_force(status.required, status.backups))
     is_redistributing = status.phase == "Training" and 0 < status.fewest_workers <= live
+    is_training = phase_of(snapshot) == "Training"
     logged, evaluated = label_metrics(status.metrics, status.evaluation)
     parts = [
         f"iteration {count(status.iteration)}{total}",
@@ -257,7 +258,7 @@ def progress_line(snapshot: Snapshot) -> str:
         skipping_text(status, status.backups),
         f"{format_count(dropped, 'gradient')} dropped" if lists_all and status.skipped_ratio is None else "",
         f"{count(refused)} refused" if refused else "",
-        f"eta {clock(status.eta_seconds)}" if status.eta_seconds is not None else "",
+        f"eta {clock(status.eta_seconds)}" if status.eta_seconds is not None and is_training else "",
     ]
     return "  ".join([head, *(part for part in parts if part)])
 
