@@ -105,6 +105,7 @@ from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.slowdown_monitor import SlowdownMonitor
 from backupsync_aggregator.telemetry.traffic import traffic_of
 from backupsync_aggregator.tensors.group_listing import listed_groups, summarize_groups
+from backupsync_aggregator.tensors.job_optimizer import import_classes
 from backupsync_aggregator.worker_messenger import Messenger
 
 _log = logging.getLogger(__name__)
@@ -437,9 +438,12 @@ class Service:
         self._warn(self._program.compare(worker, files))
 
     def _adopt_optimizer(self, description: OptimizerDescription) -> None:
-        if self._executor.store is not None:  # the job has resumed with its checkpoint's optimizer
-            self._executor.store.adopt_optimizer(description)
-            self._report_optimizer(self._executor.store)
+        store = self._executor.store
+        with self._saver.keep_alive():
+            import_classes(description)
+            if store is not None:  # the job has resumed with its checkpoint's optimizer
+                store.adopt_optimizer(description)
+                self._report_optimizer(store)
 
     def _report_optimizer(self, store: ParameterStore) -> None:
         """Log the optimizer's parameter groups, and warn about rates and schedules that seem unintended."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from backupsync.optim.described import TORCH_MODULE, is_elementwise
+from backupsync.optim.described import TORCH_MODULE, is_elementwise, optimizer_class
 from backupsync.optim.optimizer import IMPLEMENTATION, KIND, assign_groups
 from backupsync.spec import JobSpec, OptimizerSpec
 from backupsync.wire.messages import TensorEntry
@@ -38,6 +38,12 @@ def _describe(spec: OptimizerSpec, parameters: Sequence[TensorEntry]) -> Optimiz
     return OptimizerDescription(
         tuple(DescribedOptimizer(TORCH_MODULE, name, arguments) for name in names), groups
     )
+
+
+def import_classes(description: OptimizerDescription) -> None:
+    """Import all classes now, as that can take many seconds. Raises ProgramError if one cannot be."""
+    for optimizer in description.optimizers:
+        optimizer_class(optimizer)
 
 
 def is_from_torch(optimizer: DescribedOptimizer) -> bool:

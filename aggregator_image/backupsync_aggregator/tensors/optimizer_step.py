@@ -11,7 +11,7 @@ from backupsync.optim.plain_values import flat_state, from_plain, from_plain_set
 from backupsync.wire.messages import TensorEntry
 from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.flat_storage import MasterWeights, Part, Piece
-from backupsync_aggregator.tensors.job_optimizer import is_from_torch, only_elementwise
+from backupsync_aggregator.tensors.job_optimizer import import_classes, is_from_torch, only_elementwise
 
 Scalars = Mapping[str, Mapping[str, Any]]
 """The optimizer's state that is not tensors, as plain values, by the index of a parameter or of a group."""
@@ -95,6 +95,7 @@ class PiecewiseOptimizer:
 
     def build(self, description: OptimizerDescription) -> None:
         """Build the optimizer anew, without state. Each tensor must keep its class."""
+        import_classes(description)  # also those of other shards, whose parts this one may take over
         self._description = description
         self._planned: Sequence[Mapping[str, Any]] = [{} for _ in description.groups]
         """The values that `set` was last given."""
