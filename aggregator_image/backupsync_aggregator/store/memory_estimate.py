@@ -21,7 +21,7 @@ from backupsync.wire.schema import ITEM_BYTES, Schema, elements
 from backupsync_aggregator.checkpoints.file_sizes import optimizer_state_bytes
 from backupsync_aggregator.checkpoints.serialization import state_dtype
 from backupsync_aggregator.store.sharded_model import divide
-from backupsync_aggregator.tensors.job_optimizer import job_optimizer, only_elementwise
+from backupsync_aggregator.tensors.job_optimizer import job_optimizer, only_elementwise, only_from_torch
 
 CPU_PROCESS_BYTES: Final = 192 * MEBIBYTE
 """The memory assumed for an aggregator or shard process before it holds a model, with torch's CPU build: the
@@ -32,6 +32,9 @@ Such a process takes 332Mi."""
 OLDEST_GPU_PROCESS_BYTES: Final = 272 * MEBIBYTE
 """The memory assumed for a process before it holds a model, with the CUDA build of torch 2.6, which takes
 82Mi less than that of 2.16. Other GPU builds get `GPU_PROCESS_BYTES`."""
+IMPORTED_CODE_BYTES: Final = 208 * MEBIBYTE
+"""The extra memory assumed for a process that imports an optimizer from another package or from the program.
+torch's compiler, which its base class imports, takes 92Mi, timm another 43Mi, and Transformers 70Mi."""
 TRANSFER_BUFFER_BYTES: Final = 32 * MEBIBYTE
 """The memory assumed for tensor pieces in flight between the aggregator and its shards, in one direction. The
 aggregator both receives and sends that much."""
@@ -145,17 +148,18 @@ def estimate_memory(
     whole = _sizes(spec, schema, workers, optimizer, optimizer_bytes)
     shards = spec.aggregation.shard_replicas
     aggregator = _aggregator_peak(spec, schema, whole, workers)
+    code = 0 if only_from_torch(optimizer) else IMPORTED_CODE_BYTES
     if not shards:
         return MemoryNeeds(
-            aggregator_mebibytes=_with_process(spec, aggregator), is_tiny=aggregator <= TINY_BYTES
+            aggregator_mebibytes=_with_process(spec, aggregator, code), is_tiny=aggregator <= TINY_BYTES
         )
     partition = divide(optimizer, schema, shards, allow_empty=True)
     parts = [_sizes(spec, part, workers, optimizer, optimizer_bytes) for part in partition.parts]
     shard = _shard_peak(spec, parts, mirrors_per_shard)
     step_reserve = _step_reserve(spec, parts) if only_elementwise(optimizer) else 0
     return MemoryNeeds(
-        aggregator_mebibytes=_with_process(spec, aggregator, 2 * TRANSFER_BUFFER_BYTES),
-        shard_mebibytes=_with_process(spec, shard, TRANSFER_BUFFER_BYTES + step_reserve),
+        aggregator_mebibytes=_with_process(spec, aggregator, 2 * TRANSFER_BUFFER_BYTES + code),
+        shard_mebibytes=_with_process(spec, shard, TRANSFER_BUFFER_BYTES + step_reserve + code),
         shards=shards,
         is_tiny=max(aggregator, shard) <= TINY_BYTES,
     )
@@ -311,12 +315,12 @@ def _process_bytes() -> int:
     return GPU_PROCESS_BYTES if torch.version.cuda or torch.version.hip else CPU_PROCESS_BYTES
 
 
-def _with_process(spec: JobSpec, tensor_bytes: int, buffer_bytes: int = 0) -> int:
-    """Return the MiB of a process with these tensors and transfer buffers, including its own overhead.
+def _with_process(spec: JobSpec, tensor_bytes: int, other_bytes: int) -> int:
+    """Return the MiB of a process with these tensors and other allocations, including its own overhead.
 
     The overhead is assumed rather than measured, so every run gives the same value.
     """
-    total = _process_bytes() + buffer_bytes + FRAGMENTATION * tensor_bytes
+    total = _process_bytes() + other_bytes + FRAGMENTATION * tensor_bytes
     if spec.addresses:
         total += OBJECT_STORE_BYTES
     return math.ceil(total / MEBIBYTE / _ROUNDING_MEBIBYTES) * _ROUNDING_MEBIBYTES

@@ -105,6 +105,20 @@ def test_the_memory_estimate_of_the_programs_adamw_is_that_of_the_manifests(toys
     assert estimate_memory(SPEC, schema, 2, program_optimizer=description) == wanted
 
 
+def test_the_memory_estimate_has_room_for_imported_code_and_a_coupled_optimizers_gradients(toys):
+    model = nn.Linear(8192, 8192, bias=False, device="meta")
+    schema = toys.seen(model).schema
+
+    def mebibytes(description: OptimizerDescription) -> int:
+        return estimate_memory(SPEC, schema, 2, program_optimizer=description).aggregator_mebibytes
+
+    factored = (DescribedOptimizer("torch.optim", "Adafactor", {}),)
+    torchs = mebibytes(OptimizerDescription(factored, described(Counting, model).groups))
+    imported = mebibytes(described(Counting, model))
+    assert imported - torchs >= 92 + 43
+    assert mebibytes(described(Coupled, model, couples_tensors=True)) - imported >= model.weight.nbytes >> 20
+
+
 @pytest.mark.parametrize(("couples_tensors", "shards"), [(False, 2), (True, 0)])
 def test_a_local_run_estimates_no_shards_for_a_coupled_optimizer(toys, couples_tensors, shards):
     spec = DOCUMENT | {"aggregation": {"workers": 2, "shards": "Auto"}}
