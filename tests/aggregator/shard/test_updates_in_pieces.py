@@ -13,7 +13,7 @@ from backupsync_aggregator.shard import part
 from backupsync_aggregator.tensors import flat_storage
 from backupsync_aggregator.tensors.gradient_mean import GradientMean, WeightedGradient
 from backupsync_aggregator.tensors.model_state import ModelState
-from backupsync_aggregator.tensors.optimizer_step import OptimizerPiece
+from backupsync_aggregator.tensors.optimizer_step import PiecewiseOptimizer
 from backupsync_aggregator.tensors.parallel import EarlyRead, run_in_order
 from backupsync_aggregator.tensors.update_plan import UpdatePlan
 from backupsync_worker.tensors.flat_model import FlatModel
@@ -57,7 +57,7 @@ def test_pieces_leave_while_later_ones_are_computed_and_no_shard_steps_before_th
         job.start().train(2)
         record(GradientMean, "_lerp_pair", "+")
         record(part, "mean_message", "M")
-        record(OptimizerPiece, "apply", "s")
+        record(PiecewiseOptimizer, "apply", "s")
         calls = record(part, "chunk_message", "P")
         job.train(3)
         program.check_shards()
@@ -90,7 +90,7 @@ def test_early_reads_get_the_final_bytes_in_any_order(record, threads):
 
 
 def test_the_parameters_that_are_read_first_are_stepped_first(record):
-    calls = record(OptimizerPiece, "apply", "step")
+    calls = record(PiecewiseOptimizer, "apply", "step")
     stepped(reads=[EarlyRead(10_000, 4, lambda _: calls.append("read"))])
     assert calls[:3] == ["step", "read", "step"]
 
