@@ -219,6 +219,7 @@ class BuiltScheduler(NamedTuple):
 
     scheduler: lr_scheduler.LRScheduler
     last: float
+    cycles_momentum: bool = False
 
 
 def schedule_config(schedule: ScheduleSpec) -> ScheduleConfig:
@@ -289,7 +290,8 @@ def _build(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | N
     if name == "ChainedScheduler":
         parts = [_build(part, shadow, steps) for part in config["schedulers"]]
         chained = lr_scheduler.ChainedScheduler([part.scheduler for part in parts])
-        return BuiltScheduler(chained, min(part.last for part in parts))
+        cycles_momentum = any(part.cycles_momentum for part in parts)
+        return BuiltScheduler(chained, min(part.last for part in parts), cycles_momentum)
     keywords = {key: value for key, value in config.items() if key != "name"}
     if takes_length(config):
         keywords |= lengths_of(config, max(1, _PLACEHOLDER_STEPS if steps is None else steps))
@@ -304,7 +306,8 @@ def _build(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | N
     scheduler: lr_scheduler.LRScheduler = scheduler_class(
         shadow, **_coerce_ints(scheduler_class, numbers(keywords))
     )
-    return BuiltScheduler(scheduler, getattr(scheduler, "total_steps", math.inf) - 1)
+    last = getattr(scheduler, "total_steps", math.inf) - 1
+    return BuiltScheduler(scheduler, last, getattr(scheduler, "cycle_momentum", False))
 
 
 def lengths_of(config: ScheduleConfig, steps: int) -> dict[str, int]:
@@ -337,7 +340,8 @@ def _sequence(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int 
     scheduler = lr_scheduler.SequentialLR(shadow, [part.scheduler for part in parts], milestones)
     ends = [begin + part.last for part, (begin, _) in zip(parts, intervals, strict=True)]
     early = (end for end, milestone in zip(ends, milestones, strict=False) if end < milestone - 1)
-    return BuiltScheduler(scheduler, min(early, default=ends[-1]))
+    cycles_momentum = any(part.cycles_momentum for part in parts)
+    return BuiltScheduler(scheduler, min(early, default=ends[-1]), cycles_momentum)
 
 
 def integer_arguments(scheduler_class: Callable[..., Any]) -> set[str]:

@@ -10,10 +10,7 @@ import torch
 
 from backupsync.optim.optimizer import KIND, Group, assign_groups, build, optimizer_classes
 from backupsync.optim.plain_values import from_plain, to_plain
-from backupsync.spec import (
-    OptimizerSpec,
-    ScheduleSpec,
-)
+from backupsync.spec import OptimizerSpec, ScheduleSpec
 from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.lr_schedulers import (
     BuiltScheduler,
@@ -72,7 +69,7 @@ class Schedule:
 
     def groups(self) -> list[dict[str, Any]]:
         """Return each parameter group's current `lr`, and its momentum if the schedule cycles that too."""
-        cycles_momentum = self._built is not None and getattr(self._built.scheduler, "cycle_momentum", False)
+        cycles_momentum = self._built is not None and self._built.cycles_momentum
         return [
             {"lr": group["lr"], **(self._cycled(index, group) if cycles_momentum else {})}
             for index, group in enumerate(self._shadow.param_groups)

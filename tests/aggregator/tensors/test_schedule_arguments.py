@@ -224,3 +224,19 @@ def test_a_cyclic_schedule_that_overrides_a_programs_rates_causes_a_warning(max_
     warning = learning_rate_warning(spec, STEPS, 1, description)
     assert bool(warning) == warns
     assert not warns or mentions(warning.message, "param_groups[0]", "0.001", "max_lr", "[0.001, 0.1]")
+
+
+@pytest.mark.parametrize("name", ["SequentialLR", "ChainedScheduler"])
+def test_a_cyclic_part_of_a_combined_schedule_cycles_the_momentum_as_in_torch(name):
+    milestones = {"milestones": [3]} if name == "SequentialLR" else {}
+    config = {"name": name, "schedulers": [CONSTANT, CYCLIC | {"step_size_up": 4}], **milestones}
+    spec = training(config, {"name": "SGD", "lr": 0.001, "momentum": 0.9})
+    schedule = Schedule(spec.optimizer, spec.schedule)
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=0.001, momentum=0.9)
+    parts = [lr_scheduler.ConstantLR(optimizer, 1.0), lr_scheduler.CyclicLR(optimizer, 0.001, 0.1, 4)]
+    scheduler = getattr(lr_scheduler, name)(optimizer=optimizer, schedulers=parts, **milestones)
+    for step in range(STEPS):
+        schedule.advance(step, STEPS)
+        assert schedule.groups() == [{key: optimizer.param_groups[0][key] for key in ("lr", "momentum")}]
+        optimizer.step()
+        scheduler.step()
