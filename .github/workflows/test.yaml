@@ -87,7 +87,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix: # all tests together would not fit into the longest job
-        tests: ${{ fromJSON(inputs.full-e2e && '["test_upgrade.py", "--ignore=test_upgrade.py"]' || '["one shard"]') }}
+        tests: ${{ fromJSON(inputs.full-e2e && '["test_ddp_restarts.py", "--ignore=test_ddp_restarts.py"]' || '["one shard"]') }}
     env:
       BUILDER: buildah # the test cluster reads images from its storage
     steps:
