@@ -141,7 +141,7 @@ def _effect_on_empty_group(described: DescribedOptimizer, group: dict[str, Any])
     if key not in _effects_on_empty_groups:
         tensor = nn.Parameter(torch.ones([2] * group["params"][0].dim()))
         tensor.grad = torch.ones_like(tensor)
-        unchanged = group | {"params": []}
+        unchanged: dict[str, Any] = group | {"params": []}
         empty = copy.deepcopy(unchanged)
         try:
             with torch.no_grad():

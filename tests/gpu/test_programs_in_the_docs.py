@@ -83,8 +83,9 @@ def assert_learns(job):
 
 def write(job, source, **program):
     (job.directory / "mine.py").write_text(source, encoding="utf-8")
+    training = TRAINING | {"optimizer": None} if "def optimizer(" in source else TRAINING
     return job.write(
-        program=program, aggregation={"workers": 1}, training=TRAINING, runPolicy={"backoffLimit": 0}
+        program=program, aggregation={"workers": 1}, training=training, runPolicy={"backoffLimit": 0}
     )
 
 
