@@ -156,7 +156,7 @@ class LearningRate:
         smaller mini-batch can count as a fraction."""
         self.unscheduled: float = 0
         """The mini-batches that have used up the job's epochs without counting in `gradients`, such as
-        skipped ones. It stays 0 if the manifest's schedule ends with the job, and so counts them."""
+        skipped ones. It does not grow while the manifest's schedule ends with the job, and so counts them."""
         self.batch_weight: Callable[[], float] = lambda: 1
         """Returns how much one full mini-batch counts towards the schedule's progress. That is 1 unless the
         job has resumed with another `batchSize`."""
@@ -317,7 +317,8 @@ class LearningRate:
     def _steps(self, pace: Pace) -> int:
         if self._training.scaling is Scaling.ADAPTIVE and not self._schedule.uses_job_length:
             return int(self.worth)
-        return int(self._position(pace, self.gradients) // self._reference)
+        skipped = self.unscheduled if self._schedule.uses_job_length else 0
+        return int(self._position(pace, self.gradients + skipped) // self._reference)
 
     def _position(self, pace: Pace, batches: float) -> float:
         """Return how many gradients the updates so far count as: `batches`, unless all count the same."""

@@ -1,5 +1,7 @@
 """The job's progress, and the rates of the groups of a program's optimizer."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from message_facts import mentions
@@ -10,6 +12,7 @@ from backupsync.spec import JobSpec, ManifestError
 from backupsync.wire.messages import TensorEntry
 from backupsync.wire.optimizer_description import DescribedGroup, DescribedOptimizer, OptimizerDescription
 from backupsync.wire.schema import Schema
+from backupsync_aggregator.store.lr_schedule_position import SchedulePosition
 from backupsync_aggregator.tensors.learning_rate import LearningRate, pace_of
 from backupsync_aggregator.tensors.update_plan import plan_update
 
@@ -35,6 +38,12 @@ def rate_of(spec, optimizer=None, per_epoch=None) -> LearningRate:
     rate = LearningRate(spec.training, spec.reference_workers, spec.aggregation.steps, optimizer)
     rate.follow([(0, pace_of(spec, 2, per_epoch))])
     return rate
+
+
+def configured(position: SchedulePosition, spec: JobSpec) -> LearningRate:
+    store = SimpleNamespace(spec=spec, rate=rate_of(spec), parameters=SimpleNamespace(updates=0))
+    position.configure(store, 5)
+    return store.rate
 
 
 @pytest.mark.parametrize("schedule", [None, {"name": "StepLR", "step_size": 2}])
@@ -64,6 +73,17 @@ def test_progress_counts_an_epochs_short_last_ticket_of_local_steps_in_full():
     rate = rate_of(job(steps=4, optimizer=SGD, epochs=2), per_epoch=2)
     rate.applied(2, [4 * BATCH, 1])
     assert rate.progress() == 0.5
+
+
+def test_a_cool_down_that_a_branch_adds_counts_the_mini_batches_that_its_source_has_skipped():
+    spec = job(optimizer=SGD, epochs=2)
+    source = SchedulePosition(spec, {}, None)
+    rate = configured(source, spec)
+    rate.applied(2, [BATCH] * 2)
+    rate.leave_out(4)
+    spec = job(optimizer=SGD, epochs=2, schedule=TO_ZERO)
+    branch = configured(SchedulePosition(spec, {"schedule": source.state()}, None), spec)
+    assert branch.at(0, 2).base == pytest.approx(1 - 6 / 10)
 
 
 def test_progress_is_unknown_for_epochs_of_a_stream():
