@@ -21,19 +21,6 @@ the noise scale, is taken. A single estimate may even be negative."""
 MAX_NOISE_SCALE: Final = 1e9
 """The upper limit of the gradient noise scale, in mini-batches. It stands for gradients that are pure noise,
 where progress grows in proportion to the number that are averaged."""
-_NORMALIZING: Final = (
-    "Adam",
-    "RMSprop",
-    "Adagrad",
-    "Adadelta",
-    "NAdam",
-    "RAdam",
-    "Adafactor",
-    "Muon",
-    "Rprop",
-)
-"""Name prefixes of the optimizers that normalize by the gradient's magnitude. Their learning rate scales with
-the square root of the number of averaged gradients."""
 
 
 class NoiseSample(Struct, frozen=True):
@@ -97,13 +84,13 @@ def adascale_gain(gradients: float, reference: int, noise_scale: float) -> float
 def rate_factor(gradients: int, reference: int, noise_scale: float, optimizer: str) -> float:
     """Return the factor for the learning rate when an update averages `gradients` gradients.
 
-    The rate was tuned for `reference` gradients. If `optimizer` names an Adam-like one, the factor is the
-    square root of the ratio of the two. Otherwise it is AdaScale's gain at `noise_scale`, the gradient noise
-    scale in mini-batches.
+    The rate was tuned for `reference` gradients. If the class name `optimizer` is that of a kind of SGD, the
+    factor is AdaScale's gain at `noise_scale`, the gradient noise scale in mini-batches. Nearly all others,
+    such as Adam, Lion and Lamb, divide by the gradient's magnitude, and get the square root of the ratio.
     """
-    if optimizer.startswith(_NORMALIZING):
-        return math.sqrt(gradients / reference)
-    return adascale_gain(gradients, reference, noise_scale)
+    if "SGD" in optimizer:
+        return adascale_gain(gradients, reference, noise_scale)
+    return math.sqrt(gradients / reference)
 
 
 def mean_noise_scale(samples: Sequence[tuple[int, NoiseSample]]) -> float | None:

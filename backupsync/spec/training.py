@@ -234,8 +234,8 @@ class TrainingSpec(SpecModel):
     scaling: Scaling = Scaling.NONE
     """How the learning rate scales with the number of gradients (k) in an update. Linear multiplies it by k /
     referenceWorkers, and Sqrt by the square root of that. Adaptive multiplies it by AdaScale's gain ratio,
-    estimated from gradient noise (the square root for Adam-like optimizers), and advances step-based
-    schedules by the same ratio."""
+    estimated from gradient noise (the square root for a class without SGD in its name), and advances
+    step-based schedules by the same ratio."""
     reference_workers: int | None = Field(default=None, ge=1)
     """Number of workers that `optimizer.lr` was tuned for; defaults to `aggregation.workers`."""
     clip_norm: float | None = Field(default=None, gt=0)

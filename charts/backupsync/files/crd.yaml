@@ -1884,7 +1884,8 @@ spec:
                       How the learning rate scales with the number of gradients (k) in an update. Linear
                       multiplies it by k / referenceWorkers, and Sqrt by the square root of that. Adaptive
                       multiplies it by AdaScale's gain ratio, estimated from gradient noise (the square
-                      root for Adam-like optimizers), and advances step-based schedules by the same ratio.
+                      root for a class without SGD in its name), and advances step-based schedules by
+                      the same ratio.
                     type: string
                     enum:
                     - None

@@ -131,6 +131,14 @@ def test_warmup_and_scaling_multiply_the_rates_of_the_programs_schedule():
     assert groups == ({"lr": 0.8 / 4 / 2, "momentum": 0.5}, {"lr": 0.1 / 4 / 2})
 
 
+@pytest.mark.parametrize(("name", "like"), [("Lion", "Adam"), ("FusedAdam", "Adam"), ("SGDW", "SGD")])
+def test_adaptive_scaling_treats_another_packages_class_like_its_relative_in_torch(name, like):
+    settings = {"iterations": 10, "scaling": "Adaptive"}
+    group = DescribedGroup(0, ("stem",), {"lr": 1})
+    ours = rate_of(job(**settings), OptimizerDescription((DescribedOptimizer("other", name, {}),), (group,)))
+    assert ours.at(0, 8).base == rate_of(job(optimizer={"name": like, "lr": 1}, **settings)).at(0, 8).base
+
+
 @pytest.mark.parametrize("kind", ["manifest", "local steps", "program"])
 @pytest.mark.parametrize(("stem", "expected"), [("trainable", 0.4), ("frozen", 0.1)])
 def test_the_reported_rate_is_that_of_the_first_group_that_trains(kind, stem, expected):
