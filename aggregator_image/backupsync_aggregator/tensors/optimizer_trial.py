@@ -17,6 +17,7 @@ from backupsync_aggregator.tensors.job_optimizer import (
     class_path,
     only_from_torch,
     optimizers_by_parameter,
+    stepped_whole,
 )
 
 _STAND_IN_LENGTHS: Final = (3, 5, 7, 11, 13, 17)
@@ -91,7 +92,9 @@ def state_mismatch(
     """Return why the optimizer `wanted` cannot continue with the state of `saved`, or "" if it can."""
     saved_classes = _classes(saved)
     wanted_classes = _classes(wanted)
-    for name in saved_classes | wanted_classes:
+    # A parameter that was in no group has no state, but may already be cut into slices.
+    needs_whole = stepped_whole(wanted)
+    for name in [*saved_classes, *filter(needs_whole.__contains__, wanted_classes)]:
         before = saved_classes.get(name, "no optimizer")
         now = wanted_classes.get(name, "no optimizer")
         if before != now:

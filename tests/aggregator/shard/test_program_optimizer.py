@@ -176,11 +176,35 @@ def test_torchs_optimizer_resumes_with_other_groups():
         torch.testing.assert_close(final_weights(job), plain_loop(one_group))
 
 
+@pytest.mark.parametrize("shards", [0, 2])
+def test_a_parameter_that_was_in_no_group_trains_once_a_resume_adds_it(shards):
+    model = Tensors(0)
+    optimizer = without_small(model)
+    for iteration in range(ITERATIONS):
+        if iteration == RESUMED_AT:
+            optimizer.add_param_group({"params": [model.small]})
+        model.zero_grad()
+        loss_at(model, iteration).backward()
+        optimizer.step()
+
+    with job_of(OwnOptimizer(without_small), shards=shards) as job:
+        job.start()
+        suspend(job)
+        job.program.recipe = lambda model: AdamW(model.parameters(), lr=0.1)
+        resume(job, job.checkpoints, shards)
+        torch.testing.assert_close(final_weights(job), model.state_dict())
+
+
 @pytest.mark.parametrize(
     ("first", "edited", "facts"),
     [
         (two_groups(torch.optim.SGD), two_groups(SGD), ["wide", "torch.optim.SGD", "own_optimizers.SGD"]),
-        (without_small, two_groups(AdamW), ["small", "no optimizer"]),
+        (two_groups(AdamW), without_small, ["small", "no optimizer"]),
+        (
+            without_small,
+            lambda model: [without_small(model), torch.optim.Adafactor([model.small])],
+            ["small", "no optimizer", "Adafactor"],
+        ),
         (
             two_groups(Counting),
             lambda model: Counting([model.wide, model.small, model.late], lr=0.1),
