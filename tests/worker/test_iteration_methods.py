@@ -79,6 +79,29 @@ def test_each_gradient_of_an_iteration_has_the_writes_of_one_call(aggregator, st
     assert following != first
 
 
+class WithoutStep(Line):
+    def before_iteration(self, model):
+        model.moved += 1
+
+
+def test_a_before_iteration_with_other_arguments_is_refused(start):
+    with pytest.raises(ProgramError) as refusal:
+        start(body=partial(run, WithoutStep())).join()
+    assert mentions(str(refusal.value), "WithoutStep.before_iteration", "(self, model, step)")
+
+
+def test_a_helper_named_before_iteration_is_left_to_the_program(aggregator, start):
+    class Calling(WithoutStep):
+        def loss(self, model, batch):
+            self.before_iteration(model)
+            return super().loss(model, batch)
+
+    worker = start(body=partial(run, Calling()))
+    aggregator.welcome()
+    assert compute(aggregator, 1, 0)[1] == 1
+    finish(aggregator, worker)
+
+
 def test_the_methods_random_numbers_do_not_change_those_of_loss(aggregator, start):
     drawn = []
 

@@ -39,7 +39,7 @@ def load_optimizer(program: Any, model: nn.Module, training: TrainingSpec) -> Pr
             f"spec.training.optimizer: is not set, and {name} has no method optimizer(self, model); define "
             "it and return an optimizer or a list of them, or set the field, as in {name: AdamW, lr: 0.001}"
         )
-    has_schedule = _has_schedule(program, model)
+    has_schedule = defines(program, "schedule") and not is_helper(program, model, "schedule", "optimizer")
     if has_schedule and training.schedule is not None:
         raise ProgramError(
             f"spec.training.schedule = {training.schedule.name}: would have no effect, because {name} has "
@@ -73,24 +73,23 @@ def overridden_methods(program: object, is_used: Callable[[str], bool]) -> Itera
         )
 
 
+def is_helper(program: object, model: nn.Module, method: str, argument: str) -> bool:
+    """Whether `method` cannot take `argument` and a step. Raises ProgramError if nothing calls it then."""
+    if not defines(program, method) or _arguments(program, method, 2) is not None:
+        return False
+    if method not in used_attributes(
+        program, (*CALLED_METHODS, "optimizer", "evaluate"), model.modules(), ()
+    ):
+        raise ProgramError(
+            f"{type(program).__name__}.{method}(): cannot be called with the {argument} and a step; define "
+            f"it as {method}(self, {argument}, step), or rename it"
+        )
+    return True
+
+
 def _has_optimizer(program: object) -> bool:
     arguments = _arguments(program, "optimizer", 1)
     return arguments is not None and arguments[0] not in _NAMES_OF_PARAMETERS
-
-
-def _has_schedule(program: object, model: nn.Module) -> bool:
-    """Whether the job calls `schedule`. One with other arguments must be a helper that the program calls."""
-    if _arguments(program, "schedule", 2) is not None:
-        return True
-    methods = (*CALLED_METHODS, "optimizer", "evaluate")
-    if defines(program, "schedule") and "schedule" not in used_attributes(
-        program, methods, model.modules(), ()
-    ):
-        raise ProgramError(
-            f"{type(program).__name__}.schedule(): cannot be called with an optimizer and a step; define it "
-            "as schedule(self, optimizer, step), or rename it"
-        )
-    return False
 
 
 def _arguments(program: object, method: str, count: int) -> list[str] | None:
