@@ -68,6 +68,8 @@ def prepare_imports(launch: ServerLaunch) -> None:
         directory = _enter_copy(directory, Path(launch.working_directory), launch.uid)
     program = launch.parsed_job.spec.program
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    # Most copies of Muon use `torch.compile`, which would block this process for each new shape.
+    os.environ["TORCHDYNAMO_DISABLE"] = "1"
     sys.argv[1:] = program.argv or ()
     prepend_import_path(directory)
     OPTIMIZER_FILES.watch(str(directory), program.entrypoint)

@@ -32,6 +32,14 @@ def test_it_trains_on_shards_in_a_replay_and_for_a_debugger(job):
     assert job.run("--debug") == 0, job.output
 
 
+def test_its_step_is_not_compiled(job):
+    write(job, 2, {"shards": 2})
+    with (job.directory / "train.py").open("a") as file:
+        file.write("GrowingSteps.step = torch.compile(GrowingSteps.step, backend=lambda *_: 1 / 0)\n")
+
+    assert job.run() == 0, job.explain()
+
+
 @pytest.mark.parametrize("role", ["aggregator", "shard"])
 def test_a_restarted_process_refuses_an_edited_optimizer_until_the_edit_is_undone(job, role):
     write(job, ENDLESS, MIRRORED if role == "shard" else {}, runPolicy={"backoffLimit": 20}).start()
