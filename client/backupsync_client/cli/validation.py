@@ -40,7 +40,9 @@ class _UncheckedError(Exception):
     """Raised when `spec.program.entrypoint` cannot be checked, as when its module is not on this machine."""
 
 
-def check_entrypoint(entrypoint: str, directory: Path) -> tuple[list[Problem], list[str]]:
+def check_entrypoint(
+    entrypoint: str, directory: Path, *, needs_optimizer: bool = False
+) -> tuple[list[Problem], list[str]]:
     """Check that the entrypoint `module:Class` exists in `directory`. Returns (errors, warnings).
 
     The module is parsed, not imported. To avoid false errors, it is enough that the module defines or imports
@@ -50,7 +52,7 @@ def check_entrypoint(entrypoint: str, directory: Path) -> tuple[list[Problem], l
     try:
         file = _file_of(module, name, directory)
         if file is not None:
-            _check_name(name, file)
+            _check_class(name, file, needs_optimizer=needs_optimizer)
     except _InvalidError as error:
         return [Problem(_FIELD, repr(entrypoint), str(error))], []
     except _UncheckedError as error:
@@ -90,12 +92,27 @@ def _file_of(module: str, name: str, directory: Path) -> Path | None:
     return file
 
 
-def _check_name(name: str, file: Path) -> None:
+def _check_class(name: str, file: Path, *, needs_optimizer: bool) -> None:
     tree = _parsed(file)
     bound = set(_bound(tree))
-    if name not in bound and not bound & {"*", *_DYNAMIC_BINDERS}:
-        classes = [node.name for node in tree.body if isinstance(node, ast.ClassDef)]
+    if bound & {"*", *_DYNAMIC_BINDERS}:
+        return
+    classes = {node.name: node for node in tree.body if isinstance(node, ast.ClassDef)}
+    if name not in bound:
         raise _InvalidError(f"{file} has no class {name}; {_suggest(name, classes, 'classes there')}")
+    if needs_optimizer and name in classes and _lacks_optimizer(classes[name], tree):
+        raise _InvalidError(
+            "has no method optimizer(self, model), and spec.training.optimizer is not set; define the "
+            "method, or set the field, as in {name: AdamW, lr: 0.001}"
+        )
+
+
+def _lacks_optimizer(definition: ast.ClassDef, tree: ast.Module) -> bool:
+    """Whether a class gets that method neither from its module, nor from a base class or a decorator."""
+    attributes = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
+    if "optimizer" in {*_bound(tree), *attributes} or definition.keywords or definition.decorator_list:
+        return False
+    return {ast.unparse(base) for base in definition.bases} <= {"Program", "backupsync.Program"}
 
 
 def _parsed(file: Path) -> ast.Module:
@@ -162,7 +179,9 @@ def check_job(manifest: Path, job: BackupSyncJob) -> tuple[list[Problem], list[s
     errors: list[Problem] = []
     unchecked: list[str] = []
     if entrypoint is not None:
-        errors, unchecked = check_entrypoint(entrypoint, program_directory_of(manifest))
+        errors, unchecked = check_entrypoint(
+            entrypoint, program_directory_of(manifest), needs_optimizer=job.spec.has_program_optimizer
+        )
     invalid, warnings = check_fields(job)
     warnings += [*gpu_warnings(job), *(warning.message for warning in template_warnings(job))]
     if not any(template_problems(job)):

@@ -2,8 +2,9 @@
 
 import pytest
 from message_facts import mentions
+from real_jobs.local_job import LocalJob
 
-from backupsync_client.cli.validation import check_entrypoint
+from backupsync_client.cli.validation import check_entrypoint, check_job, read_job
 
 PROGRAM = """
 raise SystemExit("nobody runs this")
@@ -64,3 +65,23 @@ def test_a_missing_module_may_be_in_the_image(folder):
     assert problems == []
     assert mentions(remark, "not checked", "no module 'mien'")
     assert remark.endswith("did you mean mine?")
+
+
+@pytest.mark.parametrize(
+    ("source", "optimizer", "is_refused"),
+    [
+        ("class Mine(Program):\n    def configure_optimizers(self): ...", None, True),
+        ("class Mine(Program): ...", {"name": "SGD", "lr": 0.1}, False),
+        ("class Mine(Program):\n    def optimizer(self, model): ...", None, False),
+        ("class Mine(Program): ...\nMine.optimizer = build", None, False),
+        ("class Mine(Recipe): ...", None, False),
+        ("@with_muon\nclass Mine(Program): ...", None, False),
+    ],
+)
+def test_a_job_that_certainly_has_no_optimizer_is_invalid(tmp_path, source, optimizer, is_refused):
+    job = LocalJob(tmp_path, "mine")
+    job.write(program={"entrypoint": "mine:Mine"}, training={"optimizer": optimizer})
+    (job.directory / "mine.py").write_text(source)
+    problems, _ = check_job(job.manifest, read_job(job.manifest))
+    assert len(problems) == is_refused
+    assert all(mentions(each.remedy, "optimizer(self, model)", "training.optimizer") for each in problems)
