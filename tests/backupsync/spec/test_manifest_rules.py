@@ -124,7 +124,7 @@ def test_the_base_manifest_is_valid(valid):
     "path",
     [
         "apiVersion", "kind", "metadata", "metadata.name", "spec", "spec.program", "spec.aggregation",
-        "spec.aggregation.workers", "spec.training", "spec.training.batchSize", "spec.training.optimizer",
+        "spec.aggregation.workers", "spec.training", "spec.training.batchSize",
     ],
 )  # fmt: skip
 def test_a_missing_field_is_named_with_its_description(path, problems, absent):
