@@ -90,13 +90,24 @@ def test_a_before_iteration_with_other_arguments_is_refused(start):
     assert mentions(str(refusal.value), "WithoutStep.before_iteration", "(self, model, step)")
 
 
-def test_a_helper_named_before_iteration_is_left_to_the_program(aggregator, start):
-    class Calling(WithoutStep):
-        def loss(self, model, batch):
-            self.before_iteration(model)
-            return super().loss(model, batch)
+class CallingWithoutStep(WithoutStep):
+    def loss(self, model, batch):
+        self.before_iteration(model)
+        return super().loss(model, batch)
 
-    worker = start(body=partial(run, Calling()))
+
+class CallingWithStep(Line):
+    def before_iteration(self, model, step):
+        model.moved += 1
+
+    def loss(self, model, batch):
+        self.before_iteration(model, None)
+        return super().loss(model, batch)
+
+
+@pytest.mark.parametrize("program", [CallingWithoutStep, CallingWithStep])
+def test_a_before_iteration_that_loss_calls_is_left_to_the_program(aggregator, start, program):
+    worker = start(body=partial(run, program()))
     aggregator.welcome()
     assert compute(aggregator, 1, 0)[1] == 1
     finish(aggregator, worker)

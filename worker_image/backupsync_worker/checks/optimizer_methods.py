@@ -39,7 +39,7 @@ def load_optimizer(program: Any, model: nn.Module, training: TrainingSpec) -> Pr
             f"spec.training.optimizer: is not set, and {name} has no method optimizer(self, model); define "
             "it and return an optimizer or a list of them, or set the field, as in {name: AdamW, lr: 0.001}"
         )
-    has_schedule = defines(program, "schedule") and not is_helper(program, model, "schedule", "optimizer")
+    has_schedule = defines(program, "schedule") and not _is_helper(program, model, "schedule", "optimizer")
     if has_schedule and training.schedule is not None:
         raise ProgramError(
             f"spec.training.schedule = {training.schedule.name}: would have no effect, because {name} has "
@@ -73,7 +73,15 @@ def overridden_methods(program: object, is_used: Callable[[str], bool]) -> Itera
         )
 
 
-def is_helper(program: object, model: nn.Module, method: str, argument: str) -> bool:
+def has_before_iteration(program: object, model: nn.Module) -> bool:
+    """Whether the job should call that method. If `loss` calls it, it would otherwise run twice."""
+    if not callable(getattr(program, "before_iteration", None)):
+        return False
+    is_called_by_loss = "before_iteration" in used_attributes(program, ("loss",), (), ())
+    return not (is_called_by_loss or _is_helper(program, model, "before_iteration", "model"))
+
+
+def _is_helper(program: object, model: nn.Module, method: str, argument: str) -> bool:
     """Whether `method` cannot take `argument` and a step. Raises ProgramError if nothing calls it then."""
     if not defines(program, method) or _arguments(program, method, 2) is not None:
         return False

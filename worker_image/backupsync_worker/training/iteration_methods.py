@@ -7,7 +7,7 @@ from typing import Any
 from backupsync.errors import ProgramError
 from backupsync.spec import JobSpec, Mode
 from backupsync.wire.messages import Assign
-from backupsync_worker.checks.optimizer_methods import is_helper
+from backupsync_worker.checks.optimizer_methods import has_before_iteration
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.training.before_iteration import BeforeIteration
@@ -25,8 +25,7 @@ class IterationMethods:
     ) -> None:
         """`program` is None for a script. Raises ProgramError if the job's mode rules a method out."""
         self._before_iteration: BeforeIteration | None = None
-        has_method = callable(getattr(program, "before_iteration", None))
-        if has_method and not is_helper(program, flat.model, "before_iteration", "model"):
+        if has_before_iteration(program, flat.model):
             _refuse_async(spec, "before_iteration", "use current_iteration() in loss()")
             self._before_iteration = BeforeIteration(program.before_iteration, spec, flat)
         self._schedule: ProgramSchedule | None = None
