@@ -117,7 +117,10 @@ CROSS_FIELD = {
     "no training": Case({"training": None}, WITH_DDP),
     "no training and no DDP": _with_ddp({"program": {"ddp": False}}, {}),
     "no batch size": Case({"training": {"batchSize": None}}, WITH_DDP | _training(threads=2)),
-    "no optimizer": Case({"training": {"optimizer": None}}, WITH_DDP | _training()),
+    "a script without an optimizer": Case(
+        {"program": {"entrypoint": None, "script": "train.py"}, "training": {"optimizer": None}},
+        {"training": {"optimizer": None}},
+    ),
     "entrypoint and script": Case(
         {"program": {"script": "train.py"}}, {"program": {"entrypoint": None, "script": "train.py"}}
     ),
