@@ -63,7 +63,9 @@ def test_the_job_goes_back_once_and_again_only_on_purpose(tmp_path, shards):
         run(write(job, 20, shards), "run", "job.yaml")
         spoiled = model_of(job)["weight"].clone()
         assert listed(job) == [0, 8, 12, 16, 20]
-        assert mentions(job.call(*arguments_of(LIST)).stdout, f"iteration {CHOSEN}")
+        _, headings, *rows = job.call(*arguments_of(LIST)).stdout.splitlines()
+        assert headings.split()[0] == "ITERATION"
+        assert [int(row.split()[0]) for row in rows] == [0, 8, 12, 16, 20]
 
         refused = job.call("run", "job.yaml", "--resume", "--set", "checkpoint.resumeIteration=13")
         assert mentions(refused.stderr, "resumeIteration = 13", "0, 8, 12, 16, 20")
