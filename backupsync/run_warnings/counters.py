@@ -277,6 +277,11 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         """How much data the run's accepted gradients cover, in full mini-batches of the current size."""
         return self.accepted - self.missing_batches + self.regrouped_batches
 
+    def forget_manifest_warnings(self) -> None:
+        """Drop the warnings that each aggregator checks itself, because the manifest may have been edited."""
+        self.noticed.pop(reasons.RESUME_ITERATION_USED, None)
+        self.noticed.pop(reasons.RATE_UNUSED, None)
+
     def take(self, line: Line) -> None:
         """Update the run's totals with one line of its trace, such as a gradient's outcome."""
         match line:
@@ -295,8 +300,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             case Resumed():
                 # An earlier version only warned of this. The job's next end fails if it still holds.
                 self.noticed.pop(reasons.NO_BEST_MODEL, None)
-                self.noticed.pop(reasons.RESUME_ITERATION_USED, None)  # each aggregator checks this itself
-                self.noticed.pop(reasons.RATE_UNUSED, None)  # and this
+                self.forget_manifest_warnings()
                 self.noticed.pop(reasons.BEST_MODEL_ABANDONED, None)  # the job may go back again
                 self.restart_advice()
             case Unsaved():

@@ -198,6 +198,7 @@ class Service:
         )
         self._metrics = Metrics()
         counters = RunCounters.load(progress.get("account"))
+        counters.forget_manifest_warnings()  # the status is served before the job has resumed
         self._advisor = BackupAdvisor(spec, lambda: self._executor.noise.guess)
         reader = self._advisor.on if spec.aggregation.chooses else None
         # A replay dictates the order of arrival.
