@@ -24,7 +24,7 @@ TEMPLATES |= {"checkpoint.volumeClaimTemplate"}
 OPEN = {"program.args", "training.optimizer", "training.optimizer.groups[]", "training.schedule"}
 OPEN |= {"aggregation.outerOptimizer", "aggregation.outerOptimizer.groups[]"}
 """Fields that hold user-defined keywords or those of torch classes."""
-REQUIRED_BY_RULE = {"": ["training"], "training": ["batchSize", "optimizer"]}
+REQUIRED_BY_RULE = {"": ["training"], "training": ["batchSize"]}
 """Fields that a DDP job does not need."""
 SMALLEST = """
 apiVersion: backupsync.dev/v1alpha1
