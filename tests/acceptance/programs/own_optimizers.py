@@ -77,7 +77,9 @@ class ResNet(Gated):
     """timm's Lion, with another rate for each layer."""
 
     def model(self):
-        return timm.create_model("resnet10t", num_classes=5, channels=(8, 8, 16, 16), stem_width=8).double()
+        # With blocks that start at zero, the stem's bias has only rounding errors as its gradient.
+        sizes = {"num_classes": 5, "channels": (8, 8, 16, 16), "stem_width": 8}
+        return timm.create_model("resnet10t", zero_init_last=False, **sizes).double()
 
     def dataset(self):
         generator = torch.Generator().manual_seed(0)
