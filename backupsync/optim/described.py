@@ -44,9 +44,14 @@ def optimizer_class(described: DescribedOptimizer) -> type[Optimizer]:
     return kind
 
 
+def is_from_torch(optimizer: DescribedOptimizer) -> bool:
+    """Whether the class is torch's own, which updates in place and keeps no state in its groups."""
+    return optimizer.module == TORCH_MODULE
+
+
 def is_elementwise(described: DescribedOptimizer) -> bool:
     """Whether slices of a tensor can be stepped apart. No subclass or namesake is trusted with that."""
-    return described.module == TORCH_MODULE and described.name in ELEMENTWISE
+    return is_from_torch(described) and described.name in ELEMENTWISE
 
 
 def build_described(
@@ -66,7 +71,7 @@ def build_described(
     parts: list[_Part] = []
     for index, described_optimizer in enumerate(description.optimizers):
         if any(group["params"] for group in groups_of[index]):
-            if described_optimizer.module == TORCH_MODULE:
+            if is_from_torch(described_optimizer):
                 parts.append(_TorchPart(described_optimizer, groups_of[index]))
             else:
                 parts.append(_OtherPart(described_optimizer, groups_of[index], description.couples_tensors))

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from backupsync.optim.described import TORCH_MODULE, is_elementwise, optimizer_class
+from backupsync.optim.described import TORCH_MODULE, is_elementwise, is_from_torch, optimizer_class
 from backupsync.optim.optimizer import IMPLEMENTATION, KIND, assign_groups
 from backupsync.spec import JobSpec, OptimizerSpec
 from backupsync.wire.messages import TensorEntry
@@ -44,11 +44,6 @@ def import_classes(description: OptimizerDescription) -> None:
     """Import all classes now, as that can take many seconds. Raises ProgramError if one cannot be."""
     for optimizer in description.optimizers:
         optimizer_class(optimizer)
-
-
-def is_from_torch(optimizer: DescribedOptimizer) -> bool:
-    """Whether the class is torch's own, which updates in place and keeps no state in its groups."""
-    return optimizer.module == TORCH_MODULE
 
 
 def only_from_torch(description: OptimizerDescription) -> bool:

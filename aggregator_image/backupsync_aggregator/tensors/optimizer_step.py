@@ -6,12 +6,12 @@ from typing import Any
 
 import torch
 
-from backupsync.optim.described import build_described
+from backupsync.optim.described import build_described, is_from_torch
 from backupsync.optim.plain_values import flat_state, from_plain, from_plain_settings, nested_state, to_plain
 from backupsync.wire.messages import TensorEntry
 from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.flat_storage import MasterWeights, Part, Piece
-from backupsync_aggregator.tensors.job_optimizer import import_classes, is_from_torch, only_elementwise
+from backupsync_aggregator.tensors.job_optimizer import import_classes, only_elementwise
 
 Scalars = Mapping[str, Mapping[str, Any]]
 """The optimizer's state that is not tensors, as plain values, by the index of a parameter or of a group."""
@@ -27,7 +27,8 @@ class _BuiltOptimizer:
         """For each master weight that is in a group, the tensor that the optimizer holds."""
         for group, tensors in zip(description.groups, members, strict=True):
             is_direct = is_from_torch(description.optimizers[group.optimizer])
-            self._parameters |= {one: one if is_direct else torch.nn.Parameter(one) for one in tensors}
+            for tensor in tensors:
+                self._parameters[tensor] = tensor if is_direct else torch.nn.Parameter(tensor)
         held = [[self._parameters[tensor] for tensor in tensors] for tensors in members]
         self._optimizer = build_described(description, held)
         self.groups = self._optimizer.param_groups
