@@ -50,6 +50,13 @@ FOR_REGRESSION = """
     def dataset(self):
         return [(row, row.sum(0, keepdim=True)) for row in torch.randn(256, 4)]
 """
+FOR_A_TEACHER = """
+    def model(self):
+        return nn.ModuleDict({"student": Net(), "teacher": Net().requires_grad_(False)})
+
+    def loss(self, model, batch):
+        return super().loss(model.student, batch)
+"""
 FOR_LORA = """
 from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForSequenceClassification
@@ -139,6 +146,8 @@ def test_a_method_of_a_program(jobs, block, tmp_path):
         args["pretrained"] = save_tiny_bert(tmp_path / "pretrained")
     if "mse_loss" in block:
         source += FOR_REGRESSION
+    if "model.teacher" in block:
+        source += FOR_A_TEACHER
     assert_learns(write(jobs("method"), source, entrypoint="mine:Mine", args=args))
 
 
