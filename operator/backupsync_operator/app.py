@@ -47,8 +47,7 @@ KOPF_SECONDS: Final = 3.0
 _FLUSH_SECONDS: Final = 2.0
 """How long the queued Kubernetes events may take to be written at shutdown."""
 KEY_TRIES: Final = 3
-"""How often a new leader tries to read the Secret with the operator's key before it exits. Its Lease is not
-renewed meanwhile, so the tries must be few."""
+"""Tries to read the operator's key. They must be few, because the Lease is not renewed meanwhile."""
 CRD_SECONDS: Final = 2.0
 """Interval between checks while the CRD is not installed."""
 
@@ -210,10 +209,6 @@ class Operator:
             await asyncio.sleep(CRD_SECONDS)
 
     async def _read_operator_key(self, api: Api) -> bytes:
-        """Read the operator's secret key from its Secret, which is created if it is missing.
-
-        It makes only as many tries as fit before the Lease must be renewed.
-        """
         seconds = self.settings.lease_seconds * REQUEST_FRACTION
         tries = 0
         while True:
@@ -240,7 +235,7 @@ class Operator:
             raise ComponentStopped(f"the component {component.get_name()} stopped unexpectedly")
 
     async def _until_stopped(self, work: Coroutine[Any, Any, Any], name: str) -> bool:
-        """Run `work` as a task called `name`, and return True; cancel it and return False on a shutdown."""
+        """Run `work` as a task, and return True; cancel it and return False on a shutdown."""
         task = asyncio.create_task(work, name=name)
         stopped = asyncio.create_task(self._stop.wait(), name="stop")
         try:

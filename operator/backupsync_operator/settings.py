@@ -19,8 +19,7 @@ PREFIX = "BACKUPSYNC_"
 RESERVED_NAMES: Final = frozenset({"query", "time", "timeout", "authorization"})
 """The parameters and headers of a Prometheus query that the operator sets itself."""
 MAX_SUSPICION_SECONDS: Final = 365 * 86_400.0
-"""The upper limit of the setting for how long a node that was found slow is avoided: a year, because that
-must expire."""
+"""A year, because a suspicion must expire."""
 
 
 def _comma_list(value: object) -> object:
@@ -53,8 +52,7 @@ class Settings(BaseModel):
     worker_image: str = Field(min_length=1)
     """Default image for workers whose template specifies none."""
     aggregator_image: str = Field(min_length=1)
-    """Default image for aggregators whose template specifies none, and for their shards, the pods that each
-    hold a part of the parameters."""
+    """Default image for aggregators whose template specifies none, and for their shards."""
     installer_image: str = Field(default=f"localhost/backupsync-operator:{__version__}", min_length=1)
     """The operator's own image, which also serves as the init container that brings BackupSync into a pod."""
     kueue: bool = False
@@ -70,18 +68,16 @@ class Settings(BaseModel):
     aggregator_pods: _Pods = PodDefaults()
     """Defaults for aggregator pods, as a JSON object."""
     shard_pods: _Pods = PodDefaults()
-    """Defaults for shard pods, which each hold a part of the parameters, as a JSON object."""
+    """Defaults for shard pods, as a JSON object."""
     checkpoint_storage: str = Field(default="", pattern=f"^$|{SIZE_PATTERN}")
     """Size of the volume for a job that has no other place for its results; empty gives it none."""
     annotate_nodes: bool = False
-    """Annotate the nodes that jobs find slow, for jobs that request it; requires watching the whole
-    cluster."""
+    """Annotate suspected nodes for the jobs that request it; requires watching the whole cluster."""
     suspicion_seconds: float = Field(default=86_400.0, ge=0.0, le=MAX_SUSPICION_SECONDS)
     """How long new pods avoid a node that a job has found slow. A day covers the next run of a nightly job,
     and a working day in which someone can look at the node."""
     notices: bool = True
-    """Replace workers early when a taint announces their node's removal; requires watching the whole
-    cluster."""
+    """Replace workers early when a taint announces their node's removal; only if cluster-wide."""
     notice_cordon: bool = True
     """Treat a cordoned node as one that is about to be removed, so that its workers are replaced early."""
     notice_taints: Annotated[tuple[str, ...], BeforeValidator(_comma_list)] = ()
@@ -91,15 +87,13 @@ class Settings(BaseModel):
     lease_name: str = "backupsync-operator"
     """Name of the Lease for leader election."""
     lease_namespace: str = Field(min_length=1)
-    """The operator's own namespace, which holds the leader election's Lease and the Secret from which the
-    jobs' keys are derived."""
+    """The operator's own namespace, which holds its Lease and its key."""
     lease_seconds: float = Field(default=15.0, ge=2.0)
     """Seconds without a renewal of the leader's Lease after which another operator replica takes over."""
     identity: str = Field(default_factory=socket.gethostname, min_length=1)
     """This operator's identity in the Lease, normally its pod name."""
     key_secret: str = "backupsync-operator-key"  # noqa: S105 -- a name, not a secret
-    """Name of the Secret with the operator's key, from which the jobs' authentication keys are derived. The
-    Secret is created if it is missing."""
+    """Name of the Secret with the operator's key, which is created if it is missing."""
     workers: int = Field(default=2, ge=1, le=64)
     """Maximum number of concurrent reconciles."""
     status_writes_per_second: float = Field(default=5.0, gt=0)
@@ -123,8 +117,7 @@ class Settings(BaseModel):
     prometheus_headers: _ExtraValues = {}
     """Additional HTTP headers for every Prometheus query, for example for Mimir, as a JSON object."""
     prometheus_credentials: str = ""
-    """Directory with the credentials for Prometheus: the file `token`, or the files `username` and
-    `password`. Empty for no authentication."""
+    """Directory with the file `token`, or `username` and `password`; empty for no authentication."""
     prometheus_ca: str = ""
     """CA certificate file for verifying the Prometheus server; empty for the system's CAs."""
     prometheus_skip_verify: bool = False
@@ -158,10 +151,7 @@ class Settings(BaseModel):
 
     @property
     def notice_keys(self) -> tuple[str, ...]:
-        """The taint keys that announce a node's removal, so that its pods are replaced early.
-
-        The cordon's taint is the least specific, and comes last.
-        """
+        """The taints that announce a node's removal. The cordon's is the least specific, and is last."""
         cordon = (CORDON,) if self.notice_cordon else ()
         return (*TERMINATION_TAINTS, *self.notice_taints, *cordon) if self.notices else ()
 

@@ -23,13 +23,10 @@ from backupsync_operator.k8s.kinds import Key
 POLL_SECONDS: Final = 1.0
 REQUEST_SECONDS: Final = 3.0
 MAX_FAILED_POLLS: Final = 3
-"""How many polls of an aggregator must fail in a row before its latest status is discarded, so that one lost
-request is harmless."""
+"""Failed polls in a row before the latest status is discarded, so that one lost request is harmless."""
 MAX_RESPONSE_BYTES: Final = 8 * 1024 * 1024
 _DELIVERED: Final = (HTTPStatus.OK, HTTPStatus.CONFLICT)
-"""The HTTP status codes after which the operator does not send the aggregator a desired state (its worker
-list and settings) again. A conflict means that a newer one applies, which the aggregator's status will
-show."""
+"""A desired state is not sent again after these. A conflict means that a newer one applies."""
 
 _log = logging.getLogger(__name__)
 _decoder = msgspec.json.Decoder(AggregatorStatus)
@@ -44,12 +41,11 @@ class PollTarget(NamedTuple):
     host: str
     token: str
     overdue_seconds: float = math.inf
-    """How long the aggregator may leave status requests unanswered before the operator considers it overdue,
-    when deciding which pods to start and stop."""
+    """How long the aggregator may leave requests unanswered before the planner is told that it is overdue."""
 
 
 class AggregatorPollers:
-    """Polls each aggregator's HTTP status in its own task, and sends it its worker list and settings."""
+    """Polls each aggregator's HTTP status in its own task, and sends it the desired state."""
 
     def __init__(
         self, wake: Callable[[Key], None], port: int = HTTP_PORT, *, poll_seconds: float = POLL_SECONDS
@@ -58,8 +54,7 @@ class AggregatorPollers:
         self._port = port
         self._poll_seconds = poll_seconds
         self.silenced: Callable[[], None] = lambda: None
-        """A callback for when an aggregator stops responding. The operator then relists its objects, because
-        it may have missed the deletion of that pod."""
+        """Called when an aggregator stops responding: the watch may have missed its pod's deletion."""
         self._pollers: dict[Key, _Poller] = {}
         self._session: aiohttp.ClientSession | None = None
         self._closed = False
@@ -84,10 +79,7 @@ class AggregatorPollers:
             poller.task.cancel()
 
     def latest(self, key: Key) -> AggregatorStatus | None:
-        """Return the latest status of a job's aggregator.
-
-        Returns None before its first response, and after several polls in a row have failed.
-        """
+        """Return the latest status; None before the first response, or after `MAX_FAILED_POLLS`."""
         poller = self._pollers.get(key)
         return None if poller is None else poller.latest
 
@@ -97,10 +89,7 @@ class AggregatorPollers:
         return None if poller is None else poller.last_answer
 
     def is_new(self, key: Key) -> bool:
-        """Whether polling of this job's aggregator has just begun.
-
-        That is so until its first response, or until `MAX_FAILED_POLLS` polls have failed.
-        """
+        """Whether the aggregator has neither responded yet nor failed `MAX_FAILED_POLLS` polls."""
         poller = self._pollers.get(key)
         return poller is not None and poller.is_new
 
@@ -110,15 +99,12 @@ class AggregatorPollers:
         return poller is not None and poller.overdue
 
     def token_accepted(self, key: Key) -> bool | None:
-        """Whether the aggregator accepted the operator's bearer token when it was last sent a desired state.
-
-        Returns None before the first such response.
-        """
+        """Whether the aggregator accepted the bearer token of the last desired state; None before one."""
         poller = self._pollers.get(key)
         return None if poller is None else poller.token_accepted
 
     def send(self, key: Key, desired: Desired) -> None:
-        """Send a job's aggregator its worker list and settings, in the background, until it has them."""
+        """Send the desired state in the background, until the aggregator has it."""
         poller = self._pollers.get(key)
         if poller is not None:
             poller.send(desired)
@@ -162,8 +148,7 @@ class _Poller:
         self.overdue = False
         self.token_accepted: bool | None = None
         self._timer: asyncio.TimerHandle | None = None
-        """The timer that marks the aggregator as overdue after `target.overdue_seconds` without a response.
-        It starts with the first request after the latest response, and the next response cancels it."""
+        """Runs from the first request after the latest response, and sets `overdue`."""
         self._wakeup = asyncio.Event()
         self.task = asyncio.create_task(self._run(), name=f"poll {target.uid} epoch {target.epoch}")
         self.task.add_done_callback(lambda _: self._cancel_timer())
@@ -196,10 +181,7 @@ class _Poller:
                     await self._wakeup.wait()
 
     async def _exchange(self) -> AggregatorStatus | None:
-        """Send the aggregator its desired worker list and settings if they are new, and fetch its status.
-
-        Returns None without a valid response.
-        """
+        """Send the desired state if it is new, and fetch the status; None without a valid response."""
         code = None
         try:
             desired = self._desired
@@ -226,7 +208,7 @@ class _Poller:
         return status
 
     async def _control(self, desired: Desired) -> int:
-        """Send the aggregator its desired worker list and settings, and return the HTTP status code."""
+        """Send the desired state, and return the HTTP status code."""
         headers = {**self._authorization, "Content-Type": "application/json"}
         body = msgspec.json.encode(desired)
         async with self._session.post(
@@ -285,11 +267,7 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
 
 
 def relevant_fields(status: AggregatorStatus | None) -> tuple[Any, ...] | None:
-    """Return the fields of an aggregator's status whose change triggers a reconcile.
-
-    These are the ones from which the operator decides which pods to start and stop. They exclude training
-    progress.
-    """
+    """Return the fields whose change triggers a reconcile: the planner's inputs, without the progress."""
     if status is None:
         return None
     members = tuple(

@@ -34,13 +34,11 @@ class ClaimProblem(NamedTuple):
 
 
 def required_claim(context: JobContext) -> Object | None:
-    """Return what an existing checkpoint PVC must provide; None if the job has no PVC.
-
-    A job with the default volume takes an earlier job's PVC as it is, unless its workers must share it.
-    """
+    """Return what an existing checkpoint PVC must provide; None if the job has no PVC."""
     wanted = render.claim(context)
     if wanted is None or not context.job.is_default("checkpoint.storage"):
         return wanted
+    # A job with the default volume takes an earlier job's PVC as it is, unless its workers must share it.
     modes = [mode for mode in wanted["spec"]["accessModes"] if mode != "ReadWriteOnce"]
     return wanted | {"spec": {"accessModes": modes}}
 
@@ -61,10 +59,7 @@ def explain_refusal(error: Invalid, context: JobContext) -> Invalid:
 
 
 def deletion_message(existing: Object, uid: str) -> str:
-    """Return a message if a PVC is being deleted, or will be garbage collected with an earlier job.
-
-    `uid` is that of the current job. The result is empty if the PVC stays.
-    """
+    """Return a message if a PVC is being deleted, or will be with an earlier job than `uid`; else empty."""
     meta = existing["metadata"]
     name = meta["name"]
     namespace_option = f"-n {meta['namespace']}"
@@ -85,10 +80,9 @@ def deletion_message(existing: Object, uid: str) -> str:
 def claim_problem(
     existing: Object, wanted: Object, uid: str, *, resumes: bool = False
 ) -> ClaimProblem | None:
-    """Return why the job with this `uid`, which requests the PVC `wanted`, cannot start on `existing`.
+    """Return why the job with this `uid` cannot start on `existing`, or None.
 
-    Returns None if it can. `resumes` means that the job resumes from a checkpoint on that PVC, so the message
-    warns against deleting it.
+    If the job `resumes` from a checkpoint on that PVC, the message warns against deleting it.
     """
     if text := deletion_message(existing, uid):
         return ClaimProblem(ENDING, f"{text}; the job starts when the PVC is gone")
@@ -106,10 +100,7 @@ def needs_expansion(existing: Object, wanted: Object, uid: str, *, has_trained: 
 
 
 def _differences(existing: Object, wanted: Object) -> Iterator[tuple[str, str]]:
-    """Yield the field and a description of each way in which an existing PVC falls short of `wanted`.
-
-    A larger size or more access modes than requested are no mismatch.
-    """
+    """Yield the field and a description of each way in which `existing` falls short of `wanted`."""
     actual = existing["spec"]
     requested = wanted["spec"]
     for field in ("storageClassName", "volumeName", "volumeMode"):
@@ -154,25 +145,19 @@ def _is_unbound(existing: Object) -> bool:
 
 
 def _requested_class(existing: Object) -> str:
-    """Return the StorageClass that a PVC's template named, from its annotation; empty if it named none.
-
-    The PVC's spec does not show that, because the API server fills in the default class.
-    """
+    """Return the StorageClass that the template named. In the spec, the API server fills in the default."""
     return str((existing["metadata"].get("annotations") or {}).get(names.CLASS_ANNOTATION) or "")
 
 
 async def has_shared_storage(api: Api, record: JobRecord, job: BackupSyncJob) -> bool:
-    """Whether the running aggregator's files are known to be reachable from other nodes.
-
-    For a PVC that the user has supplied, that means ReadWriteMany. The PVC is fetched only once per
-    aggregator pod, because a mounted claim cannot change.
-    """
+    """Whether the running aggregator's files are known to be reachable from other nodes."""
     progress = record.memory.progress
     if progress is None or not record.memory.active:
         return False
     storage = aggregator_storage(job)
     if storage.claim is None:
         return storage.known
+    # A mounted claim cannot change, so it is read once per aggregator pod.
     if record.shared_claim is None or record.shared_claim[0] != progress.epoch:
         try:
             claim = await api.find(CLAIMS, record.key.namespace, storage.claim)
@@ -201,10 +186,7 @@ class WarmStartSourceRunning(WarmStartSourceMissing):
 
 
 async def check_warm_start(api: Api, context: JobContext) -> None:
-    """Check that the PVC with a job's starting weights exists, and that its job need not be awaited.
-
-    Raises WarmStartSourceMissing or WarmStartSourceRunning if not, or another ApiError.
-    """
+    """Raise WarmStartSourceMissing if the source PVC is missing, or its job must be awaited."""
     warm_start = context.beginning
     source = context.job.spec.checkpoint.from_
     if source is None or warm_start is None or warm_start.claim is None or warm_start.mounted:

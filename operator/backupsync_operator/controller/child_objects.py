@@ -26,14 +26,11 @@ from backupsync_operator.status.builder import merge_patch
 from backupsync_operator.status.writer import JobRecord
 
 SECRET_SECONDS: Final = 600.0
-"""The interval at which the operator tries again to create the Secret with a job's authentication key, in
-case it was deleted. The operator may not read the Secret to check that it exists."""
+"""How often a job's Secret is created again in case it was deleted, since the operator may not read it."""
 STARTING_SECONDS: Final = 60.0
-"""The interval at which the operator tries again to create the Secret with a job's authentication key while
-pods are pending without a reason, which is the symptom of a missing Secret."""
+"""The same while pods are pending without a reason, which is the symptom of a missing Secret."""
 MAX_REJECTION_LENGTH: Final = 4096
-"""How many characters a job's status keeps of the API server's reason for refusing to create an object. That
-message may quote a whole template."""
+"""The characters of a refusal that the status keeps. The API server may quote a whole template."""
 MAX_CONCURRENT_PODS: Final = 8
 
 
@@ -44,10 +41,7 @@ class NameTaken(Invalid):
 
 
 class AwaitingGarbageCollection(NameTaken):
-    """An object cannot be created yet, because one with its name still awaits garbage collection.
-
-    That one belongs to an earlier job of the same name.
-    """
+    """An object of an earlier job of the same name still awaits garbage collection."""
 
     REASON = reasons.STILL_THERE
 
@@ -65,11 +59,7 @@ class ChildObjects:
         self._key = operator_key
 
     async def prepare(self, record: JobRecord, context: render.JobContext, memory: JobStatus) -> None:
-        """Create or update a running job's Services, checkpoint PVC and PodDisruptionBudgets.
-
-        `memory` is the job's status; once it shows that the job has begun, a missing PVC is not created
-        again. Budgets that are no longer needed are deleted. Raises ApiError.
-        """
+        """Create or update the job's Services, checkpoint PVC and budgets, and delete unused budgets."""
         await check_warm_start(self._api, context)
         await check_claim_exists(self._api, context)
         check_only_writer(self._store, context)
@@ -94,10 +84,7 @@ class ChildObjects:
             raise checkpoint_claims.explain_refusal(error, context) from None
 
     def check_claim(self, record: JobRecord, context: render.JobContext) -> None:
-        """Raise UnusableClaim if the job's existing checkpoint PVC does not suit it, or is being deleted.
-
-        A job that has already started keeps its claim unless the claim is being deleted.
-        """
+        """Raise UnusableClaim if the checkpoint PVC is being deleted, or does not suit a new job."""
         begun = context.status.begun or context.status.aggregator.attempt > 1
         wanted = checkpoint_claims.required_claim(context)
         name = names.claim_name(context.name)
@@ -122,10 +109,10 @@ class ChildObjects:
         replicas: Iterable[ReplicaId],
         at_once: int = MAX_CONCURRENT_PODS,
     ) -> tuple[Rejection, ...]:
-        """Create the pods of `replicas` in order until the API server rejects one; return the rejections.
+        """Create the pods in order until the API server rejects one, and return the rejections.
 
-        At most `at_once` requests run concurrently. A rejected worker does not hold back the shards. Raises
-        ApiError for a transient failure, unless a pod was also rejected.
+        A rejected worker does not hold back the shards. A transient ApiError is raised only without a
+        rejection.
         """
         concurrency = asyncio.Semaphore(at_once)
         rejections: list[Rejection] = []
@@ -147,10 +134,7 @@ class ChildObjects:
     async def ensure_secret(
         self, record: JobRecord, context: render.JobContext, *, pending: bool = False
     ) -> None:
-        """Create the job's Secret with its authentication key, unless recently tried. Raises ApiError.
-
-        With `pending`, which says that pods may be waiting for it, it is tried again sooner.
-        """
+        """Create the job's Secret unless that was tried recently; sooner if pods are `pending`."""
         if context.status.key.id not in ("", job_key_id(self._key, record.uid)):
             return  # its name stands for a key that this operator does not have
         trust_seconds = STARTING_SECONDS if pending else SECRET_SECONDS
@@ -160,10 +144,7 @@ class ChildObjects:
             record.secret_at = now
 
     async def delete(self, kind: Kind, existing: Object, grace_seconds: float | None = None) -> None:
-        """Delete one of a job's Kubernetes objects, and update the operator's cache.
-
-        An object that is already gone is not an error. Raises ApiError.
-        """
+        """Delete an object unless it is gone already, and update the cache."""
         meta = existing["metadata"]
         try:
             response = await self._api.delete(
@@ -185,11 +166,7 @@ class ChildObjects:
             self._store.remove(kind, existing)
 
     async def ensure(self, record: JobRecord, body: Object) -> None:
-        """Create a job's Kubernetes object from its manifest, `body`, or update it if it exists.
-
-        Only a Service's selector and ports, and a PodDisruptionBudget's selector and limits, are updated.
-        Raises ApiError.
-        """
+        """Create an object, or update its `_managed_fields` if it exists."""
         kind = kind_of(body)
         name = body["metadata"]["name"]
         existing = self._store.children(kind, record.key).get(name)
@@ -242,10 +219,7 @@ class ChildObjects:
 
 
 def rejection(error: Invalid, replica: ReplicaId | None = None) -> Rejection:
-    """Convert the API server's refusal to create an object into a `Rejection`, to be reported to the user.
-
-    `replica` identifies the object if it is the pod of one of the job's processes, and is otherwise None.
-    """
+    """Convert the API server's refusal of an object; `replica` is None unless that is a pod."""
     has_reason = error.code in (403, 409, 500) and error.reason
     reason = reasons.Reason(error.reason) if has_reason else reasons.INVALID
     return Rejection(replica=replica, reason=reason, message=str(error)[:MAX_REJECTION_LENGTH])
@@ -257,21 +231,16 @@ def only_workers(rejections: Iterable[Rejection]) -> bool:
 
 
 def _workers_before_shards(context: render.JobContext) -> int:
-    """Return how many worker pods are created before a job's shard pods.
-
-    That is N, the number that an update needs. It is 0 once the cluster lacks room for the pods of a job that
-    can train with fewer workers, because that job still needs all of its shards. Default shards come after
-    all workers.
-    """
     job = context.job
     if has_default_shards(job):
         return job.spec.aggregation.total
+    # A job that lacks room may train with fewer workers, but still needs all of its shards.
     lacks_room = context.status.pending_since is not None
     return 0 if lacks_room and may_redistribute(job, context.status) else job.spec.aggregation.workers
 
 
 def _stages(replicas: list[ReplicaId], needed: int) -> tuple[list[ReplicaId], ...]:
-    """Split the pods to create into batches: aggregator, `needed` workers, shards, other workers.
+    """Split the pods into batches: aggregator, `needed` workers, shards, other workers.
 
     Backup workers thus get only the rest of a quota, and the scheduler places pods in this order too. Shards
     that wait for their workers' nodes come in a later reconcile; see `shard_room.py`.
@@ -285,10 +254,7 @@ def _stages(replicas: list[ReplicaId], needed: int) -> tuple[list[ReplicaId], ..
 
 
 def _managed_fields(spec: Object) -> Object:
-    """Return the fields of a Service's or PodDisruptionBudget's spec that the operator keeps up to date.
-
-    The operator never sets `maxUnavailable`, but must remove it: the API rejects it next to `minAvailable`.
-    """
+    # The operator never sets `maxUnavailable`, but must remove it: the API rejects it next to `minAvailable`.
     fields = ("selector", "ports", "minAvailable", "maxUnavailable")
     return {field: spec[field] for field in fields if field in spec}
 
@@ -301,11 +267,7 @@ def _belongs_to_job(kind: Kind, existing: Object, record: JobRecord) -> bool:
 
 
 def _is_orphaned(kind: Kind, existing: Object, record: JobRecord) -> bool:
-    """Whether `existing` is a Service or PodDisruptionBudget orphaned by an earlier job of the same name.
-
-    `kubectl delete --cascade=orphan` and some backup tools cause this. Orphaned pods are deleted, not
-    adopted.
-    """
+    """Whether an earlier job left this Service or budget, as `kubectl delete --cascade=orphan` does."""
     meta = existing["metadata"]
     labels = meta.get("labels") or {}
     return (

@@ -26,14 +26,12 @@ _NO_CLASS_SET: Final = "no storage class is set"
 _WAITING_FOR_POD: Final = ("WaitForFirstConsumer", "WaitForPodScheduled")
 """The reasons of the PVC events that say that no volume is provisioned until a pod is scheduled."""
 _WAITING_FOR_DRIVER: Final = "ExternalProvisioning"
-"""The reason of the PVC event that says that a CSI driver has been asked for a volume. The volume controller
-repeats it until there is one, whatever the driver reports."""
+"""The volume controller repeats this event until there is a volume, whatever the CSI driver reports."""
 _PROVISIONER: Final = re.compile(r"external provisioner ['\"](?P<name>[^'\"]+)")
 _MODE_REFUSED: Final = re.compile(r"multi.?(node|writer)|access.?mode|capabilit|ReadWrite", re.IGNORECASE)
 """Matches the words with which storage drivers refuse an access mode that they do not support."""
 _STILL_CREATING: Final = re.compile(r"code = (DeadlineExceeded|Aborted)")
-"""Matches a CSI driver's warnings that only mean that creating the volume takes longer than one request may,
-as for a file server."""
+"""CSI warnings that only mean that a volume takes longer than one request, as a file server does."""
 _TEMPLATE: Final = "spec.checkpoint.volumeClaimTemplate"
 _STORAGE: Final = "spec.checkpoint.storage"
 _ANY_CLASS: Final = "a class from `kubectl get storageclass`"
@@ -47,28 +45,21 @@ class Diagnosis(NamedTuple):
 
     message: str
     is_stuck: bool
-    """Whether the PVC's events show that it cannot be bound; False while a healthy PVC could have the same
-    events."""
+    """Whether the PVC cannot be bound; False while a healthy PVC could have the same events."""
 
 
 def diagnose(claims: Iterable[PendingClaim], job: Object, now: float) -> Diagnosis | None:
-    """Return why one of a pod's PVCs has no volume, preferring a PVC that cannot get one.
-
-    Returns None if no event gives a cause.
-    """
+    """Return why one of a pod's PVCs has no volume, preferring a stuck one; None if no event says why."""
     diagnoses = filter(None, (_diagnose(claim, events, job, now) for claim, events in claims))
     return max(diagnoses, key=lambda diagnosis: diagnosis.is_stuck, default=None)
 
 
 def explained(replica: Replica, diagnosis: Diagnosis | None) -> Replica:
-    """Return a pending pod's `Replica` with the diagnosis of its unbound PVCs in its reason and message.
-
-    The reason Unschedulable is neither added nor removed, because the operator stops other pods to make room
-    for one with that reason.
-    """
+    """Return a pending replica with the diagnosis in its reason and message."""
     if diagnosis is None or replica.phase != "Pending":
         return replica
     has_other_cause = bool(replica.reason) and not ABOUT_BINDING.search(replica.message)
+    # This reason is neither added nor removed, because the operator stops other pods to make room for it.
     is_unschedulable = replica.reason == reasons.UNSCHEDULABLE
     # The planner recognizes the scheduler's words for an unbound claim, and reports them only if they last.
     if has_other_cause or (is_unschedulable and not diagnosis.is_stuck):
@@ -99,11 +90,7 @@ def _diagnose(claim: Object, events: list[Object], job: Object, now: float) -> D
 
 
 def _significance(event: Object) -> tuple[bool, bool]:
-    """Return a sort key that is highest for the event that best explains why a PVC is pending.
-
-    A warning or a success ranks above the routine events of the next try, and any event ranks above the one
-    that only says that the CSI driver has been asked.
-    """
+    """Return a sort key that is highest for the event that best explains why a PVC is pending."""
     is_result = event.get("type") == "Warning" or event.get("reason") == "ProvisioningSucceeded"
     return is_result, event.get("reason") != _WAITING_FOR_DRIVER
 
@@ -172,10 +159,7 @@ def _continue_or_change_class(claim: Object, job: Object) -> str:
 
 
 def _change_class(claim: Object, job: Object, new_class: str) -> str:
-    """Return the instructions for giving a PVC another StorageClass, which cannot be done in place.
-
-    `new_class` is a phrase that tells the user which class to choose.
-    """
+    """Return how to give a PVC `new_class`, a phrase. A StorageClass cannot be changed in place."""
     job_name = job["metadata"]["name"]
     owners = claim["metadata"].get("ownerReferences") or ()
     if any(owner.get("kind") == "Pod" for owner in owners):

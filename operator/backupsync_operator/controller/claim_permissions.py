@@ -14,10 +14,7 @@ from backupsync_operator.status.writer import JobRecord
 async def permission_conflicts(
     settings: Settings, api: Api, cache: InformerCache, record: JobRecord, job: BackupSyncJob
 ) -> list[Conflict]:
-    """Update `record.is_untouched`, and return the conflicts of a job that is about to start or resume.
-
-    A job that runs has none: its volumes have been prepared. Raises ApiError.
-    """
+    """Update `record.is_untouched`, and return the conflicts of a job that is about to start or resume."""
     if settings.openshift:  # the pods get no default fsGroup
         return []
     memory = record.memory
@@ -27,6 +24,7 @@ async def permission_conflicts(
         record.is_untouched = {}
     for volume in volumes_at_risk(job).difference(record.is_untouched):
         record.is_untouched[volume] = await _is_untouched(api, record.key.namespace, volume)
+    # A running job's volumes have been prepared.
     if not is_starting:
         return []
     annotations = {role: defaults.annotations for role, defaults in settings.pod_defaults.items()}

@@ -20,8 +20,7 @@ from backupsync_operator.k8s.kinds import CLAIMS
 from backupsync_operator.status.writer import JobRecord
 
 RETRY_SECONDS: Final = 60.0
-"""How long the operator waits after it has failed to expand or annotate a checkpoint PVC. It keeps trying,
-because an administrator may allow expansion or raise a quota at any time."""
+"""The pause after a failed update. An administrator may allow expansion or raise a quota at any time."""
 
 _log = logging.getLogger(__name__)
 
@@ -35,10 +34,7 @@ class ClaimUpdater:
         self._events = events
 
     async def update(self, record: JobRecord, context: render.JobContext) -> float | None:
-        """Annotate the job's checkpoint PVC, and expand it if the job requests more.
-
-        After a failure, this returns the seconds until the next try, and otherwise None.
-        """
+        """Annotate the PVC, and expand it if needed. After a failure, return the seconds until a retry."""
         wanted = required_claim(context)
         existing = self._cache.children(CLAIMS, record.key).get(names.claim_name(context.name))
         if wanted is None or existing is None or "deletionTimestamp" in existing["metadata"]:
@@ -55,16 +51,12 @@ class ClaimUpdater:
         return None
 
     async def _annotate(self, record: JobRecord, existing: Object, context: render.JobContext) -> None:
-        """Annotate the checkpoint PVC, which may outlive the job, with the values needed to resume from it.
-
-        This waits until the job has begun to train, so that a job that never does leaves an earlier job's
-        annotations in place.
-        """
         wanted = {
             names.RESUME_ANNOTATION: context.resume_uid,
             names.RUN_DIRECTORY_ANNOTATION: context.job.spec.checkpoint.run_directory,
         }
         annotations = existing["metadata"].get("annotations") or {}
+        # A job that never begins to train leaves an earlier job's annotations in place.
         if not context.status.begun or all(annotations.get(key) == value for key, value in wanted.items()):
             return
         await self._patch(existing, {"metadata": {"annotations": wanted}})
@@ -79,10 +71,6 @@ class ClaimUpdater:
     async def _expand(
         self, record: JobRecord, existing: Object, wanted: Mapping[str, Any], context: render.JobContext
     ) -> None:
-        """Expand the job's `existing` checkpoint PVC if the rendered PVC, `wanted`, requests more storage.
-
-        This happens only if the PVC is bound and the job has not ended.
-        """
         size = requested_size(wanted)
         has_ended = context.status.phase in ("Succeeded", "Failed")
         is_bound = existing["status"].get("phase") == "Bound"

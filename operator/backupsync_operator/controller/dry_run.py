@@ -27,8 +27,7 @@ _UNKNOWN: Final = re.compile(r'unknown field "((?:[^"\\]|\\.)*)"')
 _INDEX: Final = re.compile(r"\[(\d+)\]")
 _CLAIM: Final = "spec.checkpoint.volumeClaimTemplate"
 _NO_DRY_RUN: Final = "does not support dry run"
-"""The words in the API server's error when an admission webhook with side effects refuses a dry run. It
-counts as a pass, because all fields have been validated by then."""
+"""A webhook with side effects refuses a dry run. That is a pass: all fields have been validated by then."""
 
 _log = logging.getLogger(__name__)
 
@@ -39,11 +38,9 @@ def unknown_fields(message: str) -> list[str]:
 
 
 def template_path(path: str, body: Any, template: Any) -> list[Step] | None:
-    """Find a field of a pod or PVC, `body`, in the user's `template` from which it was rendered.
+    """Return the keys and indices in the user's `template` of the field at `path` in the rendered `body`.
 
-    `path` is such as `spec.containers[0].name`. Returns the keys and list indices that lead to the field in
-    the template, or None if the operator added it. List items are matched by content, because the operator
-    inserts its own items among the user's.
+    `path` is such as `spec.containers[0].name`. Returns None if the operator added the field.
     """
     steps: list[Step] = []
     for rendered, item_value in _walk(path, body):
@@ -60,11 +57,7 @@ def template_path(path: str, body: Any, template: Any) -> list[Step] | None:
 
 
 def describe_unknown_field(template_field: str, steps: Sequence[Step], kind: str) -> str:
-    """Describe a template's field that the API server does not know, and suggest a correction.
-
-    `template_field` is the template's path in the manifest, `steps` are the keys and list indices from there
-    to the field, and `kind` is the type of the template's `spec`, such as PodSpec.
-    """
+    """Describe the unknown field at `steps` below `template_field`; `kind` is such as PodSpec."""
     path = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
     part, *below = [step for step in steps if isinstance(step, str)]
     suggestion = suggest_field_at(below, "ObjectMeta" if part == "metadata" else kind) if below else ""
@@ -73,16 +66,14 @@ def describe_unknown_field(template_field: str, steps: Sequence[Step], kind: str
 
 
 def _walk(path: str, body: Any) -> Iterator[tuple[Step, Any]]:
-    """Follow a `path` such as `spec.containers[0]` through `body`; yield each key or index with its value.
-
-    Keys may contain dots.
-    """
+    """Yield each key or index of a `path` such as `spec.containers[0]`, with its value in `body`."""
     while path:
         if index := _INDEX.match(path):
             step: Step = int(index[1])
             path = path[index.end() :]
         else:
             path = path.removeprefix(".")
+            # Keys may contain dots.
             keys = [key for key in body if path == key or path.startswith((f"{key}.", f"{key}["))]
             if not keys:
                 return
@@ -94,11 +85,8 @@ def _walk(path: str, body: Any) -> Iterator[tuple[Step, Any]]:
 
 
 def _template_index(items: list[Any], item_value: Any, index: int) -> int | None:
-    """Return the index in a template's list `items` of the item that was rendered at `index`.
-
-    It is matched by its value, else by its name if it has one, else by its index. Returns None if the
-    operator has added it.
-    """
+    """Return the template's index of the item rendered at `index`; None if the operator added it."""
+    # Match by content first, because the operator inserts its own items among the user's.
     if item_value in items:
         return items.index(item_value)
     if isinstance(item_value, Mapping) and "name" in item_value:
@@ -115,19 +103,13 @@ class DryRunValidator:
         self._store = store
 
     def due(self, record: JobRecord, memory: JobStatus) -> bool:
-        """Whether a job's templates should be checked with a dry run: it is Pending and has no pods yet.
-
-        `memory` is the job's status. A running job was validated before, or predates this check.
-        """
+        """Whether the templates should be checked. Those of a job with pods have passed already."""
         return memory.phase == "Pending" and not self._store.owned(PODS, record.key, record.uid)
 
     async def refused(
         self, record: JobRecord, context: render.JobContext, replicas: Iterable[ReplicaId]
     ) -> tuple[Rejection, ...]:
-        """Dry-run the checkpoint PVC and one pod per role, and return the rejections. Raises ApiError.
-
-        A template that has passed is not checked again until the job is edited.
-        """
+        """Dry-run the checkpoint PVC and one pod per role, unless they have passed since the last edit."""
         first_by_part: dict[str, ReplicaId | None] = {r.role: r for r in reversed(list(replicas))}
         if names.claim_name(context.name) not in self._store.children(CLAIMS, record.key):
             first_by_part["claim"] = None
@@ -176,11 +158,7 @@ class DryRunValidator:
 def _user_field_errors(
     context: render.JobContext, replica: ReplicaId | None, body: Object, unknown: Iterable[str]
 ) -> Iterator[str]:
-    """Yield a message for each field that the API server does not know, if the user's template has it.
-
-    `unknown` has the fields' paths in `body`, which is the pod of `replica`, or the PVC if that is None.
-    Unknown fields that the operator has added are no error, because an older cluster may drop them.
-    """
+    """Yield a message for each `unknown` path that the user's template has; `replica` is None for the PVC."""
     template: Mapping[str, Any]
     if replica is None:
         template_field = _CLAIM
@@ -192,5 +170,6 @@ def _user_field_errors(
         template = template_of(context.job, replica.role)
     for path in unknown:
         steps = template_path(path, body, template)
+        # A field that the operator has added is no error, because an older cluster may drop it.
         if steps is not None:
             yield describe_unknown_field(template_field, steps, kind)

@@ -13,11 +13,7 @@ _log = logging.getLogger(__name__)
 
 
 async def protect_workers(api: Api, store: InformerCache, record: JobRecord, context: JobContext) -> None:
-    """Add Karpenter's do-not-disrupt annotation to the running workers of a DDP job, if they now need it.
-
-    They were created without it because the script was declared to save on SIGTERM, which it has turned out
-    not to do. Raises a transient ApiError.
-    """
+    """Add the do-not-disrupt annotation to the workers that were created without it."""
     defaults = context.kind.worker_annotations(context.status)
     if not (defaults and context.job.spec.program.saves_on_sigterm and context.status.active):
         return

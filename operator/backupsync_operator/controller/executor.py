@@ -41,12 +41,9 @@ from backupsync_operator.status.writer import CreationBackoff, JobRecord
 MAX_BACKOFF_SECONDS: Final = 60.0
 """Maximum backoff after the API server rejected a pod; a quota or policy may change at any time."""
 SHORT_BACKOFF_SECONDS: Final = 5.0
-"""The longest pause before the operator tries again to create a job's rejected objects, in two cases. Either
-an earlier job's objects are still being deleted, and will soon be gone, or a full ResourceQuota holds up
-training."""
+"""The maximum backoff while an earlier job's objects are being deleted, or a full quota holds up training."""
 TURN_BACKOFF_SECONDS: Final = 1.0
-"""The longest pause between pod creations of the job that is next in line for a full ResourceQuota. It can be
-short, because the waiting jobs of a namespace take turns, and only one tries at a time."""
+"""The maximum backoff of the job that is next in line for a quota. It can be short: only one job tries."""
 _SHORTEST_GRACE_SECONDS: Final = 1.0
 """The shortest grace period with which the API server waits for the kubelet; 0 would force the deletion."""
 
@@ -73,10 +70,10 @@ class Executor:
         self._policies = NetworkPolicies(api, store, events)
 
     async def execute(self, record: JobRecord, plan: Plan, context: JobContext) -> float | None:
-        """Carry out a plan's actions, and return the seconds until rejected creations should be retried.
+        """Carry out a plan, and return the seconds until rejected creations should be retried, or None.
 
-        Returns None if no retry is needed. Raises the first ApiError that is not a rejection, after all other
-        actions were tried, but creates no pod after an error.
+        Raises the first ApiError that is not a rejection after trying all other actions, but creates no pod
+        then.
         """
         failures: list[ApiError] = []
         if plan.status.awaits_turn:
@@ -115,11 +112,7 @@ class Executor:
         return min((pause for pause in (retry_after, surge_retry_after) if pause is not None), default=None)
 
     async def _surge(self, record: JobRecord, context: JobContext, starts: list[Start]) -> float | None:
-        """Create the replacement pods that start beside their predecessors; return the seconds until a retry.
-
-        The result is None if no retry is needed. These pods have a backoff of their own, so that their
-        rejection delays no other pod.
-        """
+        """Create surge pods, with a backoff of their own so that their rejection delays no other pod."""
         backoff_seconds = record.surges.until - loop_time()
         if starts and backoff_seconds > 0:
             return backoff_seconds
@@ -189,11 +182,9 @@ class Executor:
     def _record_rejections(
         self, record: JobRecord, backoff: CreationBackoff, rejections: tuple[Rejection, ...], *, tried: bool
     ) -> float | None:
-        """Record which creations the API server has rejected, and return the seconds until the next try.
+        """Return the seconds until the next try, or None; `tried` says whether there were pods to create.
 
-        `tried` says whether this reconcile had pods to create. The result is None if no further try is
-        needed. It is 0 if the rejections have changed, or on the job's first try, so that another reconcile
-        reports the outcome at once.
+        The result is 0 after a change and after the first try, so that another reconcile reports it at once.
         """
         is_first_result = record.untried and (tried or bool(rejections))
         changed = rejections != backoff.rejections or is_first_result
@@ -248,10 +239,7 @@ def _grace_seconds(action: Stop, context: JobContext) -> float | None:
 
 
 def _remaining_backoff(backoff: CreationBackoff, starts: list[Start]) -> float:
-    """Return the seconds until these pods may be created, after the API server has rejected earlier ones.
-
-    The result is 0 or less if they may be now. Rejected workers never delay the pods of other roles.
-    """
+    """Return the seconds until these pods may be created. Rejected workers never delay other roles."""
     if any(start.replica.role != "worker" for start in starts) and only_workers(backoff.rejections):
         return 0.0
     return backoff.until - loop_time()

@@ -23,11 +23,9 @@ from backupsync_operator.k8s.nodes import node_state
 
 SELECTOR: Final = f"{names.MANAGED_BY_LABEL}={names.MANAGED_BY}"
 LIST_SECONDS: Final = 300.0
-"""The interval at which all watched objects are listed again, to find deletions that the watches have
-missed."""
+"""The interval between relists, which find the deletions that the watches have missed."""
 MIN_BACKOFF_SECONDS: Final = 0.5
-"""The delay before the watched objects are listed again after a failed attempt. It doubles with each further
-failure, up to `LIST_SECONDS`."""
+"""The delay after a failed relist. It doubles with each further failure, up to `LIST_SECONDS`."""
 SWEEP_SECONDS: Final = 10.0
 """Interval between searches of the cache for the pods of deleted jobs."""
 LOST_SECONDS: Final = 30.0
@@ -61,18 +59,13 @@ class GarbageCollector:
         self._resync_requested = asyncio.Event()
         self._failures: dict[str | None, int] = {}
         """By namespace (None: the whole cluster), how many relists in a row have failed."""
-        """The uids of the PVCs from which Argo CD's tracking labels were already removed. Each is patched
-        only once, so as not to fight a tool that sets the labels again."""
 
     def request_resync(self) -> None:
         """Have all watched objects listed again now, because the watches may have missed deletions."""
         self._resync_requested.set()
 
     async def run(self) -> None:
-        """Keep resyncing the informer cache and deleting orphaned pods, until cancelled.
-
-        Whatever fails is logged, and tried again later.
-        """
+        """Resync the cache and delete orphaned pods until cancelled. Failures are logged and retried."""
         loop = asyncio.get_running_loop()
         due = dict.fromkeys(self._namespaces, loop.time() + LIST_SECONDS)
         while True:
@@ -96,10 +89,7 @@ class GarbageCollector:
                 )
 
     async def prune(self, namespace: str | None) -> float:
-        """Relist a namespace (None: all), drop deleted objects from the cache, and enqueue their jobs.
-
-        Returns the seconds until the next relist, which are fewer after a failure.
-        """
+        """Drop a namespace's deleted objects from the cache, and return the seconds until the next relist."""
         errors: list[ApiError] = []
         kinds = [JOBS, *CHILDREN]
         if any(self._store.objects(WORKLOADS)):
@@ -180,10 +170,7 @@ class GarbageCollector:
 
 @contextlib.contextmanager
 def _ignore_rejection() -> Iterator[None]:
-    """Log and ignore an API request that is rejected, as for lack of a Role in one namespace.
-
-    That must not block the work in other namespaces.
-    """
+    """Only log a rejection, as for lack of a Role, so that one namespace does not block the others."""
     try:
         yield
     except Invalid as error:

@@ -26,8 +26,7 @@ from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, WORKLOADS, Key,
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 
 OUTAGE_END_SECONDS: Final = 60.0
-"""How long the watches must go without a failure for an API outage to count as over, so that the next failure
-is logged again. All retry backoffs are shorter."""
+"""The time without a failed watch after which an outage is over. All retry backoffs are shorter."""
 LOGGERS: Final = (
     "asyncio",
     "kopf._cogs.clients.watching",
@@ -55,11 +54,9 @@ BACKOFFS: Final = (0.1, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0)
 """The pauses in seconds between retries of a watch's request, and also between restarts of all watches. Once
 they are used up, a cluster-wide operator exits, and a namespaced one keeps repeating the last."""
 FIRST_LIST_SECONDS: Final = 30.0
-"""For how long after the informers have synced a listed object still counts as part of the initial list. A
-later one shows that a watch has relisted, and may have missed deletions."""
+"""An object that is listed this long after the sync shows a relist, which may have missed deletions."""
 Login = Callable[[], Awaitable[dict[str, Any]]]
-"""An async callback that returns the credentials for the API server, as arguments of
-`kopf.ConnectionInfo`."""
+"""Returns the credentials for the API server, as arguments of `kopf.ConnectionInfo`."""
 
 _log = logging.getLogger(__name__)
 
@@ -75,8 +72,7 @@ class OutageLogFilter(logging.Filter):
         super().__init__()
         self._clock = clock
         self._failed_at: dict[str, float] = {}
-        """By namespace, the time at which a watch last failed there. The empty key stands for an outage of
-        the whole API server."""
+        """When a watch last failed, by namespace. The empty key stands for the whole API server."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Whether to log `record`. Of an outage's errors only the first is logged, rewritten as a warning."""
@@ -184,13 +180,11 @@ class Informers:
         """The namespaces that are watched; a single None stands for the whole cluster."""
         self._stop = asyncio.Event()
         self._synced: dict[str | None, float] = {}
-        """For each watched namespace (None: the whole cluster), the event loop's time at which its initial
-        list was complete; minus infinity after its watches restarted."""
+        """The loop's time at which each scope's initial list was complete; -inf after a restart."""
         self.started: Callable[[], None] = lambda: None
         """Called after kopf has started, to take back the signal handlers that it installs."""
         self.relisted: Callable[[], None] = lambda: None
-        """A callback for when a watch has listed its objects again, and may therefore have missed
-        deletions."""
+        """Called when a watch has listed its objects again, and may therefore have missed deletions."""
 
     async def run(self) -> None:
         """Watch until stopped. Raises if a watch cannot recover."""

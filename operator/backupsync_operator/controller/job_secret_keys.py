@@ -13,8 +13,7 @@ from backupsync_operator.k8s.kinds import SECRETS
 KEY_BYTES = 32
 FIELD = "key"
 _ID_DIGITS = 8
-"""The number of hex digits in the public identifier of a job's key. The name of a job's Secret contains as
-many digits of the job's uid."""
+"""The hex digits of a key's identifier. The name of a job's Secret has as many of the job's uid."""
 
 
 def job_key(operator_key: bytes, uid: str) -> bytes:
@@ -29,10 +28,7 @@ def job_key_id(operator_key: bytes, uid: str) -> str:
 
 
 async def operator_key(api: Api, namespace: str, name: str) -> bytes:
-    """Return the operator's secret key, from which each job's authentication key is derived.
-
-    Its Secret is created if it is missing. Raises ApiError or BackupSyncError.
-    """
+    """Return the operator's key, creating its Secret if needed. Raises BackupSyncError if it is invalid."""
     while not (secret := await api.find(SECRETS, namespace, name)):
         with suppress(AlreadyExists):  # another operator created it first
             await api.create(SECRETS, namespace, _new_key_secret(name))

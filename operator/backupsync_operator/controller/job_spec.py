@@ -89,27 +89,23 @@ def _cluster_problems(job: BackupSyncJob) -> Iterator[str]:
 
 
 def resolve_shards(job: BackupSyncJob, record: JobRecord) -> BackupSyncJob:
-    """Return the job with `shards: Auto` replaced by a number of shards.
-
-    The number is computed when the job starts or resumes, and is otherwise taken from its status. That is
-    safe, because the operator lists the shards in the status before it creates any pod.
-    """
+    """Replace `shards: Auto` by a number, which is computed anew when the job starts or resumes."""
     aggregation = job.spec.aggregation
     if aggregation.shards != "Auto":
         return job
     if not _is_starting(record.memory):
+        # The status lists the shards before any pod is created.
         return with_shards(job, len(record.base.get("shards") or ()))
     is_port_taken = aggregation.wire.port == SHARD_CONTROL_PORT
     return with_shards(job, 1 if is_port_taken else auto_shard_count(job.spec))
 
 
 def _is_starting(memory: JobStatus) -> bool:
-    """Whether the job whose status is `memory` has yet to start or resume."""
     return memory.start_time is None or memory.phase == "Suspended"
 
 
 def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memory: JobStatus) -> JobContext:
-    """Return the inputs for rendering a job's Kubernetes objects; `memory` is the job's status."""
+    """Return the inputs for rendering a job's Kubernetes objects."""
     return JobContext(
         job=job,
         namespace=record.key.namespace,
@@ -127,12 +123,10 @@ def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memor
 
 
 def pinned_images(job: BackupSyncJob, recorded: Images, settings: Settings) -> Images:
-    """Return a job's images: from its templates, else those `recorded`, else the operator's.
-
-    An aggregator that imports a program's optimizer gets the workers' image.
-    """
+    """Return a job's images: from its templates, else those `recorded`, else the operator's."""
     worker = container_of(job, "worker").get("image") or recorded.worker or settings.worker_image
     aggregator = recorded.aggregator or settings.aggregator_image
+    # The aggregator imports the optimizer's class.
     if job.spec.has_program_optimizer:
         aggregator = worker
     installer = recorded.installer or settings.installer_image

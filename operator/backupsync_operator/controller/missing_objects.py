@@ -23,10 +23,7 @@ _NO_CONFIG_MAP: Final = re.compile(
 
 
 def explain_config_map(replica: Replica, spec: Object, namespace: str) -> Replica:
-    """Return `replica` with a fuller message if its pod waits for a ConfigMap that does not exist.
-
-    The message names the field of the job's spec that needs it, and the command that creates it.
-    """
+    """If the pod waits for a missing ConfigMap, add its field and the remedy to the replica's message."""
     missing = _NO_CONFIG_MAP.search(replica.message) if replica.reason == reasons.FAILED_MOUNT else None
     if missing is None:
         return replica
@@ -42,10 +39,7 @@ def explain_config_map(replica: Replica, spec: Object, namespace: str) -> Replic
 
 
 def _config_map_field(spec: Object, role: Role, volume: str, config_map: str) -> str:
-    """Return where in a job's `spec` the user gave a role's pods this ConfigMap volume, for a message.
-
-    The result is empty if the operator has added the volume.
-    """
+    """Return the field that gave a role this ConfigMap volume; empty if the operator added it."""
     if value_at(spec, "program", "configMap") == config_map:
         return "spec.program.configMap"
     sources = ("shard", "aggregator") if role == "shard" else (role,)  # a shard inherits volumes

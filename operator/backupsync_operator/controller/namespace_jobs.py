@@ -18,44 +18,33 @@ from backupsync_operator.status.builder import memory_of
 @dataclass
 class _Namespace:
     freed_at: float
-    """When quota was last freed in the namespace. At first, the time at which this record was created: any
-    amount of quota may have been freed before it."""
+    """When quota was last freed. It starts at the present, since any amount may have been freed before."""
     pod_ended_at: float = 0.0
     jobs: dict[str, NamespaceJob] = field(default_factory=dict)
     shares: dict[str, int] = field(default_factory=dict)
-    """By job name, the number of pods that the job has or is about to replace; 0 while it waits for quota.
-    When it falls, some of the namespace's ResourceQuota has been freed."""
+    """Each job's `share_of`, by name."""
 
 
 def share_of(job: NamespaceJob, memory: JobStatus | None) -> int:
-    """Return the number of pods that a job means to keep. Quota is freed when this number falls.
-
-    It does not fall while a pod is being replaced, so that no waiting job is woken to take that pod's quota.
-    The pods with which a waiting job tests the quota do not count, or two waiting jobs would wake each other
-    forever. `memory` is the state that the operator keeps for the job, if any.
-    """
+    """Return the number of pods that a job means to keep. Quota is freed when this number falls."""
+    # Pods that only test the quota do not count, or two waiting jobs would wake each other forever.
     if job.wait is not None or not job.pods:
         return 0
     if memory is None or not memory.active:
         return job.pods
+    # A pod that is being replaced counts, so that no waiting job is woken to take its quota.
     workers = sum(not member.candidate for member in memory.members)
     shards = sum(not shard.candidate for shard in memory.shards)
     return max(job.pods, workers + shards + 1)  # with the aggregator
 
 
 def _is_interrupted(memory: JobStatus) -> bool:
-    """Whether a job has trained, and now waits for pods that the API server has forbidden.
-
-    `memory` is the state that the operator keeps for the job.
-    """
+    """Whether a job has trained, and now waits for pods that the API server has forbidden."""
     return memory.begun and memory.pending_since is not None and reasons.FORBIDDEN in memory.pending_told
 
 
 def _is_restarting(memory: JobStatus) -> bool:
-    """Whether a job has trained, and is replacing workers whose pods have not appeared yet.
-
-    It is False if the API server has forbidden the pods. `memory` is the operator's state for the job.
-    """
+    """Whether a job has trained, and is replacing workers whose pods have not appeared yet."""
     lacks_pods = any(not (member.seen or member.candidate) for member in memory.members)
     return memory.begun and memory.active and lacks_pods and not _is_interrupted(memory)
 
@@ -65,10 +54,7 @@ def _lacks_quota(job: NamespaceJob) -> bool:
 
 
 class NamespaceTracker:
-    """Tracks the pods of each namespace's jobs, which may compete for a ResourceQuota.
-
-    It enqueues the jobs that wait for quota when another job changes.
-    """
+    """Tracks the pods of each namespace's jobs, and wakes those that wait for a ResourceQuota."""
 
     def __init__(self, store: InformerCache, clock: Callable[[], float], wake: Callable[[Key], None]) -> None:
         self._store = store
@@ -87,12 +73,7 @@ class NamespaceTracker:
         )
 
     def update(self, key: Key, memory: JobStatus | None) -> None:
-        """Record a job's pods after its reconcile, and notify the namespace's jobs that wait for quota.
-
-        Those are enqueued for a reconcile if this job has freed quota, or if its record, such as its number
-        of pods, has changed. `memory` is the state that the operator keeps for the job, or None if it does
-        not run the job.
-        """
+        """Record a job's pods, and wake the waiting jobs on a change; `memory` is None if it is not run."""
         namespace = self._namespace(key.namespace)
         old = namespace.jobs.get(key.name)
         old_share = namespace.shares.get(key.name, 0)
@@ -115,12 +96,9 @@ class NamespaceTracker:
             del self._namespaces[key.namespace]
 
     def _namespace(self, name: str) -> _Namespace:
-        """Return the record of a namespace's jobs, creating it from their stored statuses on first use.
-
-        A restarted operator thus keeps the order in which they wait for quota.
-        """
         if name not in self._namespaces:
             namespace = _Namespace(freed_at=self._clock())
+            # From the stored statuses, a restarted operator learns the order in which jobs wait for quota.
             for key in self._store.jobs:
                 if key.namespace == name:
                     with suppress(ValidationError):

@@ -49,15 +49,11 @@ class Observation(NamedTuple):
     grant: Grant
     observed: Observed
     needs_pod_events: bool
-    """Whether a pod is pending for a reason that only Kubernetes events give. The operator does not watch
-    those, so the job must be requeued to read them."""
+    """Whether only events say why a pod is pending. They are not watched, so the job must be requeued."""
 
 
 class JobObserver:
-    """Collects what a job's reconcile decides from: its pods, their nodes, its aggregator and its metrics.
-
-    It also points the background pollers of status and metrics at the job's current aggregator.
-    """
+    """Collects the planner's inputs, and points the background pollers at the job's current aggregator."""
 
     def __init__(
         self,
@@ -87,11 +83,7 @@ class JobObserver:
         self._clock = clock
 
     async def observe(self, record: JobRecord, job: BackupSyncJob, grant: Grant) -> Observation:
-        """Collect the inputs of a job's reconcile: its pods, their nodes, its aggregator and its metrics.
-
-        `record` is what the operator keeps about the job between reconciles, and is updated. `grant` is the
-        job's admission by Kueue.
-        """
+        """Collect the inputs of a job's reconcile, and update its `record`."""
         observed = self._from_caches(record, job, grant)
         needs_pod_events = any(map(pod_observer.is_pending_without_reason, observed.replicas))
         written_spec = (self._cache.job(record.key) or {}).get("spec", {})
@@ -108,7 +100,7 @@ class JobObserver:
         return suspects(self._suspicions.current(), self._cache.nodes)
 
     def aggregator_pod(self, record: JobRecord, memory: JobStatus) -> Object | None:
-        """Return the pod of the job's current aggregator, as its stored state `memory` names it, or None."""
+        """Return the pod of the job's current aggregator, or None."""
         name = names.pod_name(record.key.name, ReplicaId("aggregator", 0, memory.aggregator.attempt))
         return self._cache.owned(PODS, record.key, record.uid).get(name)
 
@@ -199,10 +191,7 @@ class JobObserver:
         return f"PVC {name} was deleted" if claim is None else deletion_message(claim, record.uid)
 
     def _aggregator_status(self, record: JobRecord, job: BackupSyncJob) -> AggregatorStatus | None:
-        """Keep polling the current aggregator while its pod runs, and return its latest status.
-
-        Returns None if it does not run, or does not respond.
-        """
+        """Keep polling the current aggregator while its pod runs, and return its latest status."""
         epoch = record.memory.aggregator.attempt
         pod = self.aggregator_pod(record, record.memory)
         status = {} if pod is None else pod["status"]
@@ -217,10 +206,7 @@ class JobObserver:
         return reported if reported is not None and reported.epoch == epoch else None
 
     def _samples(self, record: JobRecord, job: BackupSyncJob) -> Samples | None:
-        """Keep polling Prometheus while the job's aggregator runs, and return the workers' latest metrics.
-
-        Returns None if it does not run, or no Prometheus is configured.
-        """
+        """Keep polling Prometheus, if any, while the aggregator runs, and return the latest samples."""
         if self._sample_poller is None:
             return None
         pod = self.aggregator_pod(record, record.memory)

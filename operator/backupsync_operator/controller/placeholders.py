@@ -18,18 +18,17 @@ from backupsync_operator.render.placeholders import placeholder_pod
 from backupsync_operator.status.writer import JobRecord
 
 PRECEDENCE_SECONDS: Final = 120.0
-"""After a job has stopped pods to move them, unschedulable placeholder pods (which reserve room for other
-moves) are withdrawn for at most this long, so that they do not take the room that its new pods need. It is
-twice the default grace period, and limits how long one job can delay the moves of others."""
+"""How long a job that has stopped pods to move them may delay the moves of others, whose unschedulable
+placeholders would take its room. It is twice the default grace period.
+"""
 RECHECK_SECONDS: Final = 2.0
-"""How soon a job is reconciled again after one of its placeholder pods, which reserve room for a move, was
-deleted in favour of another move, or a request for one has failed."""
+"""The requeue delay after a placeholder was withdrawn, or a request for one has failed."""
 
 _log = logging.getLogger(__name__)
 
 
 class Placeholders:
-    """Manages all jobs' placeholders: idle pods that reserve room on another node before a pod moves."""
+    """Creates, withdraws and deletes the placeholders of all jobs."""
 
     def __init__(
         self,
@@ -44,10 +43,7 @@ class Placeholders:
         self._wake = wake
 
     def observe(self, record: JobRecord, now: float) -> tuple[Placeholder, ...]:
-        """Return the state of the job's placeholder pods, which reserve room for pods that are to move.
-
-        Those that the API server has rejected are included.
-        """
+        """Return the state of the job's placeholders, including those that the API server has rejected."""
         existing = (self._state_of(number, pod, now) for number, pod in self._pods(record).items())
         return (*existing, *record.rejected_placeholders.values())
 
@@ -60,14 +56,10 @@ class Placeholders:
         *,
         may_create: bool,
     ) -> float | None:
-        """Create and delete a job's placeholder pods, until it has exactly those that its status lists.
+        """Give the job exactly the placeholders that its status lists, and return its requeue delay.
 
-        A placeholder is an idle pod that reserves room on another node for a pod that is to move. None is
-        created unless `may_create`. `jobs` are all of the operator's jobs: their unschedulable placeholders
-        are deleted if this job has just stopped pods to move them.
-
-        Returns the seconds after which to requeue the job, if any. Call this right before the job's new pods
-        are created, so that they get the room of their placeholders.
+        Call this right before the job's new pods are created, so that they get the room of their
+        placeholders.
         """
         if not (context.status.relocation or self._pods(record)):
             record.rejected_placeholders.clear()
@@ -116,10 +108,7 @@ class Placeholders:
         return True
 
     async def _withdraw_unschedulable(self, job: JobRecord) -> None:
-        """Delete a job's unschedulable placeholder pods, so that they do not take room from another move.
-
-        As pending pods, they would get any room that becomes free.
-        """
+        """Delete a job's unschedulable placeholders, which would take the room that another move frees."""
         for number, pod in self._pods(job).items():
             if pod_status.condition(pod["status"], "PodScheduled").get("reason") != reasons.UNSCHEDULABLE:
                 continue
@@ -161,9 +150,6 @@ class Placeholders:
 
 
 def _has_precedence(status: JobStatus, now: float) -> bool:
-    """Whether a job has just stopped its aggregator to move it, and so has first claim to free room.
-
-    That lasts until the successor has a node, but at most `PRECEDENCE_SECONDS`.
-    """
+    """Whether a job has just stopped its aggregator to move it, and so has first claim to free room."""
     relocation = status.relocation
     return relocation is not None and relocation.has_stopped and now < relocation.since + PRECEDENCE_SECONDS

@@ -45,10 +45,7 @@ class ProjectUploads:
         self._claims = claims
 
     async def reconcile(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
-        """Manage the pod that receives a new job's uploaded project, and return why the job must wait.
-
-        Returns None if the upload is complete, or the job needs none. Raises a transient ApiError.
-        """
+        """Manage a new job's upload pod. Return why the job must wait, or None if it need not."""
         was_planned = bool(record.memory.conditions)
         if was_planned or project.archive_file(context) is None:
             return None
@@ -66,11 +63,7 @@ class ProjectUploads:
     async def _with_claim_events(
         self, record: JobRecord, pod: Object, pending: IncompleteUpload
     ) -> IncompleteUpload:
-        """Return `pending`, why the job waits for its upload, updated if the upload `pod` waits for a PVC.
-
-        Its message then says why the PVC is not bound, if that is known, and it requeues the job in time to
-        read the PVC's events again.
-        """
+        """Return `pending` with the cause and an earlier requeue, if the upload pod waits for a PVC."""
         now = time.time()
         await record.pending_claims.refresh(self._api, [pod], self._store.children(CLAIMS, record.key), now)
         job = self._store.job(record.key)
@@ -82,10 +75,7 @@ class ProjectUploads:
         return IncompleteUpload(pending.reason, message, pod_observer.EVENT_READ_SECONDS)
 
     async def _start(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
-        """Create the PVCs and the pod that receive the uploaded project.
-
-        Returns what prevents that, or None if they were created.
-        """
+        """Create the PVCs and the upload pod, and return what prevents that, if anything."""
         aggregator = render.pod(context, ReplicaId("aggregator", 0, 1))
         # The checkpoint claim comes first, so that the archive's claim cannot use up its quota.
         claims = filter(None, (render.claim(context), project.archive_claim(context)))

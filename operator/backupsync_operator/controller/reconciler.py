@@ -82,37 +82,28 @@ from backupsync_operator.telemetry.metrics import OperatorMetrics
 RESYNC_SECONDS: Final = 300.0
 """How often an active job is reconciled if nothing changes."""
 FAST_RESYNC_SECONDS: Final = 3.0
-"""How often a job is reconciled while one of its pods is terminating or on a node that is not ready, because
-a timeout may then expire without any event."""
+"""The same while a pod is terminating or its node is not ready, as a timeout expires without an event."""
 VOLUME_RECHECK_SECONDS: Final = 15.0
-"""How often a job that is refused for a volume's permissions is checked again. Its claim may be bound later,
-which the operator does not watch."""
+"""How often a job that is refused for a volume's permissions is checked; its claim may be bound unwatched."""
 MIN_REQUEUE_SECONDS: Final = 0.02
 """The shortest delay that a reconcile returns, so that a job cannot keep the event loop busy."""
 _RELOAD_REQUEUE_SECONDS: Final = 0.1
-"""How soon a job is reconciled again after a conflicting status write made the operator read it from the API
-server."""
 
 _log = logging.getLogger(__name__)
 
 
 class _Blocked(NamedTuple):
-    """The result for a job whose reconcile stops early, for a reason that its status already gives.
-
-    Either its spec is invalid, or the client has not finished uploading the project's files.
-    """
+    """A reconcile that stops early, because the spec is invalid or the upload is incomplete."""
 
     requeue_after: float | None
 
 
 class _Decision(NamedTuple):
-    """What a reconcile has decided: the job's next status and actions, and the inputs to execute them."""
+    """The result of the planning step."""
 
     plan: Plan
     context: JobContext
-    """The inputs for rendering the pods and other Kubernetes objects that this reconcile creates."""
     affects_workload: bool
-    """Whether this reconcile changes the job in a way that its Kueue Workload must reflect."""
 
 
 class Reconciler:
@@ -222,11 +213,7 @@ class Reconciler:
         return await self._execute(record, observation, decision)
 
     async def _observe(self, record: JobRecord, resource: Object) -> Observation | _Blocked:
-        """Parse the job, reconcile its project upload and its Kueue Workload, and collect its observed state.
-
-        Returns `_Blocked` if its spec is invalid, or the client has not finished uploading the project's
-        files.
-        """
+        """Parse the job, reconcile its upload and its Kueue Workload, and collect its observed state."""
         generation = generation_of(resource)
         try:
             written = record.written_job(resource, written_job)
@@ -256,10 +243,7 @@ class Reconciler:
         return await self._observer.observe(record, job, grant)
 
     def _plan(self, record: JobRecord, observation: Observation) -> _Decision:
-        """Decide the job's next status, which pods to start and stop, and where new ones may run.
-
-        This sends no request.
-        """
+        """Decide the job's next status and actions, and where new pods may run. This sends no request."""
         job = observation.job
         planned = plan(job, observation.observed, record.memory, self._clock())
         planned = observation.grant.limit(planned)
@@ -284,10 +268,7 @@ class Reconciler:
     async def _execute(
         self, record: JobRecord, observation: Observation, decision: _Decision
     ) -> float | None:
-        """Carry out the actions that this reconcile has decided, such as creating and deleting pods.
-
-        Returns the seconds after which to requeue the job, if any.
-        """
+        """Carry out the decision, and return the seconds after which to requeue the job, if any."""
         planned = decision.plan
         context = decision.context
         placeholders_after = await self._placeholders.sync(
@@ -326,10 +307,7 @@ class Reconciler:
     def _note_edit(
         self, record: JobRecord, job: BackupSyncJob, generation: int, about_claims: Iterable[Remark]
     ) -> None:
-        """Handle a new or edited spec: reset the job's backoffs, and emit warning events about the spec.
-
-        This runs once for each `metadata.generation` that this process sees.
-        """
+        """Reset the job's backoffs and warn about its spec, once for each `metadata.generation`."""
         record.set_generation(generation)  # after an edit, rejected objects may be accepted
         if record.base.get("observedGeneration") != generation:  # not again at every start of the operator
             for warning in (*template_warnings(job), *about_claims):
@@ -340,10 +318,7 @@ class Reconciler:
             )
 
     def _adopt_restored(self, record: JobRecord, job: BackupSyncJob, earlier_uid: str) -> None:
-        """Let a job that was restored from a backup resume from the checkpoints of the original job.
-
-        `earlier_uid` is the original's uid. If that job still exists on the same storage, it keeps them.
-        """
+        """Let a job that was restored from a backup resume from the checkpoints of `earlier_uid`."""
         origin = record.memory.origin or earlier_uid
         message = f"this job's status was restored from a backup or copy of the job with uid {earlier_uid}"
         other_jobs = (other for other in self._cache.objects(JOBS) if other["metadata"]["uid"] != record.uid)
@@ -370,15 +345,12 @@ class Reconciler:
     # The parts of step 2, plan.
 
     def _pod_context(self, record: JobRecord, observation: Observation, planned: Plan) -> JobContext:
-        """Return the inputs for rendering the job's new pods, with the nodes that they must use or avoid.
-
-        Only pods are told to avoid the nodes that are suspected of being slow or faulty. A Kueue Workload
-        must not change with those.
-        """
+        """Return the context of the job's new pods, with the nodes that they must use or avoid."""
         job = without_given_up_shards(observation.job, planned.status)
         context = replace(
             job_context(self._settings, record, job, planned.status),
             placements=observation.grant.placements,
+            # Only pods avoid these nodes. A Kueue Workload must not change with them.
             suspected=self._observer.suspected_nodes(),
             pod_nodes={
                 replica.id: replica.node
@@ -399,10 +371,7 @@ class Reconciler:
     # The parts of step 3, store.
 
     async def _write_status(self, record: JobRecord, observed: Observed, decision: _Decision) -> None:
-        """Write the job's status if this reconcile has changed anything important.
-
-        Other changes wait for the next periodic update of the training progress.
-        """
+        """Write the status if something important has changed; the rest waits for a progress update."""
         memory = decision.plan.status
         view = self._status_inputs(record, observed, decision)
         if memory.key != record.memory.key:
@@ -456,10 +425,7 @@ class Reconciler:
     # The parts of step 4, execute.
 
     def _resync_seconds(self, memory: JobStatus, observed: Observed) -> float | None:
-        """Return the seconds after which to reconcile the job even if nothing changes; None for never.
-
-        `memory` is the job's state as this reconcile has decided it.
-        """
+        """Return the seconds after which to reconcile the job even if nothing changes; None for never."""
         if any(replica.stopping or self._node_not_ready(replica.node) for replica in observed.replicas):
             return FAST_RESYNC_SECONDS
         if is_idle(memory, observed):
@@ -475,10 +441,7 @@ class Reconciler:
     # The state that is kept between reconciles.
 
     def _record(self, key: Key, resource: Object) -> JobRecord:
-        """Return what the operator keeps in memory about a job between reconciles.
-
-        The record is created anew if the job was recreated, or someone else has changed its stored state.
-        """
+        """Return the job's record, or a new one if the job was recreated or its `memory` was changed."""
         record = self._records.get(key)
         if record is None or not record.adopt_version(resource):
             self._forget(key)
@@ -496,10 +459,7 @@ class Reconciler:
         self._metrics.each_job.forget(key)
 
     async def _reload(self, key: Key, conflict: Exception) -> float | None:
-        """After a conflicting status write, drop the job's record and read the job from the API server.
-
-        Returns the seconds after which to requeue the job, or None if it no longer exists.
-        """
+        """Drop the job's record and read the job again. Return the requeue delay; None if it is gone."""
         _log.info("job %s: its status changed on the server, reading it again: %s", key, conflict)
         self._records.pop(key, None)
         cached = self._cache.job(key)
@@ -530,7 +490,6 @@ class Reconciler:
 
 
 def _is_ignored(resource: Object) -> bool:
-    """Whether a job is being deleted, or is managed by another controller."""
     policy = (resource.get("spec") or {}).get("runPolicy") or {}
     return "deletionTimestamp" in resource["metadata"] or policy.get("managedBy") not in (None, MANAGER)
 

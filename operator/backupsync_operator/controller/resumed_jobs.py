@@ -30,10 +30,7 @@ def resume_advice(context: JobContext) -> str:
 
 
 async def check_claim_exists(api: Api, context: JobContext) -> None:
-    """Raise Invalid if a job is to resume from a checkpoint PVC that does not exist.
-
-    The operator would otherwise create an empty one. A failed request raises another ApiError.
-    """
+    """Raise Invalid if a job is to resume from a missing PVC, in place of which it would get an empty one."""
     earlier_uid = context.job.spec.checkpoint.resume_from
     if earlier_uid is None or context.place.kind != "Claim" or context.status.begun:
         return
@@ -48,11 +45,7 @@ async def check_claim_exists(api: Api, context: JobContext) -> None:
 
 
 def check_only_writer(cache: InformerCache, context: JobContext) -> None:
-    """Raise Invalid while an earlier job could still write to this job's checkpoint directory.
-
-    That may be a deleted job of the same name whose pods still run, or one that uses the checkpoints that
-    `checkpoint.resumeFrom` names.
-    """
+    """Raise Invalid while an earlier job could still write to this job's checkpoint directory."""
     checkpoint = context.job.spec.checkpoint
     is_on_claim = context.place.kind == "Claim"
     has_new_directory = is_on_claim and not (checkpoint.resume_from or checkpoint.run_directory)
@@ -71,12 +64,9 @@ def check_only_writer(cache: InformerCache, context: JobContext) -> None:
 
 
 def _is_earlier(other: Object, job: Object) -> bool:
-    """Whether `other` goes before `job` among the jobs that use the same checkpoints.
+    """Whether `other` goes before `job` among the jobs that use the same checkpoints."""
 
-    The original job comes first, then those that resume it, by creation time. The order is strict, so two of
-    them never wait for each other.
-    """
-
+    # The original job comes first. The order is strict, so two jobs never wait for each other.
     def position(resource: Object) -> tuple[bool, str, str]:
         meta = resource["metadata"]
         return resume_uid(resource) != meta["uid"], meta.get("creationTimestamp", ""), meta["uid"]

@@ -26,10 +26,7 @@ _log = logging.getLogger(__name__)
 
 
 async def mark_unsupported(api: Api, cache: InformerCache, key: Key, resource: Object, now: float) -> None:
-    """Set the condition Accepted=False that says why the operator leaves a job alone, unless it is set.
-
-    Raises StatusConflict or ApiError.
-    """
+    """Set the condition Accepted=False, unless it is set. Raises StatusConflict or ApiError."""
     conditions = {condition["type"]: condition for condition in resource["status"].get("conditions") or ()}
     if conditions.get("Accepted", {}).get("reason") == reasons.UNSUPPORTED_JOB:
         return

@@ -35,10 +35,7 @@ been edited since, and the status has the shards."""
 async def start_record(
     settings: Settings, api: Api, record: JobRecord, resource: Object, job: BackupSyncJob
 ) -> StartRecord:
-    """Return the images and defaults that the job's status must hold before a pod starts. Raises ApiError.
-
-    `job` is as its user wrote it.
-    """
+    """Return the images and defaults that the status must hold before a pod starts; `job` is as written."""
     memory = record.memory
     stored = StartRecord.of(record.base)
     is_new = memory.start_time is None
@@ -70,10 +67,7 @@ def without_given_up_default(start: StartRecord, memory: JobStatus) -> StartReco
 
 
 def _keeps_own_image(job: BackupSyncJob, recorded: Images) -> bool:
-    """Whether a template still names an image with BackupSync with which the job has run.
-
-    Other images and other defaults might not fit that version.
-    """
+    """Whether a template still names a BackupSync image of the last run, which new defaults might not fit."""
     roles: list[Role] = ["aggregator", "shard"]
     if not job.spec.installs_packages:
         roles.append("worker")
@@ -81,13 +75,11 @@ def _keeps_own_image(job: BackupSyncJob, recorded: Images) -> bool:
 
 
 async def _migrated_defaults(api: Api, record: JobRecord, job: BackupSyncJob) -> defaults.Defaults:
-    """Return the values that a job which was started without a record has for its unset fields.
-
-    They are those of its aggregator's pod. If that is gone, they are what an unset field meant then.
-    """
+    """Return the values of the unset fields of a job that was started without a record."""
     aggregator = ReplicaId("aggregator", 0, record.memory.aggregator.attempt)
     pod = await api.find(PODS, record.key.namespace, names.pod_name(record.key.name, aggregator))
     launched = _launched_spec(pod)
+    # They are those of its aggregator's pod. If that is gone, they are what an unset field meant then.
     values = {rule.path: rule.otherwise for rule in defaults.RULES}
     values |= {path: value for path in _FIXED_AT_LAUNCH if (value := features.value_of(launched, path))}
     present = {path: value for path, value in values.items() if value is not None}

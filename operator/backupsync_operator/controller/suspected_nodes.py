@@ -26,8 +26,6 @@ ANNOTATION: Final = f"{names.GROUP}/suspected"
 ANNOTATE_SECONDS: Final = 15.0
 MAX_LISTED_JOBS: Final = 3
 REASON: Final = reasons.NODES_NOT_ANNOTATED
-"""The reason of the event for a job that asks for its slow nodes to be annotated, if the operator may not do
-that."""
 NOT_ALLOWED: Final = (
     "spec.stragglers.annotateNodes: this operator may not annotate nodes; install it cluster-wide with the "
     "chart value stragglers.annotateNodes enabled"
@@ -37,13 +35,11 @@ _log = logging.getLogger(__name__)
 
 
 def suspects(suspicions: Sequence[StoredSuspicion], nodes: Nodes) -> tuple[str, ...]:
-    """Return the nodes that new pods avoid because jobs have found them slow, at most `MAX_NODES`.
+    """Return the nodes that new pods avoid, the most often and then the most recently suspected first.
 
-    Those that the most jobs suspect come first, and then the most recently suspected.
-
-    `nodes` has the cluster's nodes, and is empty if the operator may not read nodes. With Karpenter, no node
-    is avoided: many of its versions provision nothing for a pod that names a node, even as a preference.
+    `nodes` is empty if the operator may not read nodes.
     """
+    # Many versions of Karpenter provision nothing for a pod that names a node, even as a preference.
     if not suspicions or has_karpenter(nodes):
         return ()
     latest_first = sorted(suspicions, key=lambda suspicion: -suspicion.found_at)
@@ -78,10 +74,7 @@ class NodeAnnotator:
         suspicions: Callable[[], Iterable[StoredSuspicion]],
         listed: Callable[[], bool],
     ) -> None:
-        """Annotate the nodes that `suspicions` returns as slow.
-
-        `listed` returns whether the informer cache has synced. Until then, `run` changes no annotation.
-        """
+        """Annotate the nodes of `suspicions`, once `listed` says that the informer cache has synced."""
         self._api = api
         self._store = store
         self._suspicions = suspicions

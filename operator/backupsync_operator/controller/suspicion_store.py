@@ -35,16 +35,10 @@ _log = logging.getLogger(__name__)
 
 
 class SuspicionStore:
-    """Remembers which nodes jobs have found slow, even after those jobs were deleted.
-
-    The records are kept in an annotation of the leader election Lease, so they survive a restart.
-    """
+    """The suspicions of all jobs, in an annotation of the Lease."""
 
     def __init__(self, lease: LeaderElector, seconds: float, clock: Callable[[], float] = time.time) -> None:
-        """Load the records of slow nodes from `lease`, which this process must hold.
-
-        Each record expires `seconds` after its node was last found slow.
-        """
+        """Load them from `lease`, which must be held. Each expires `seconds` after its last finding."""
         self._lease = lease
         self._suspicion_seconds = seconds
         self._clock = clock
@@ -53,15 +47,11 @@ class SuspicionStore:
         lease.own_annotations = self._annotations
 
     def current(self) -> tuple[StoredSuspicion, ...]:
-        """Return the records of slow nodes that have neither expired nor been cleared by a user."""
+        """Return the suspicions that have neither expired nor been cleared by a user."""
         return self._in_force(self._suspicions)
 
     def update(self, key: Key, uid: str, memory: JobStatus, *, annotates_nodes: bool) -> None:
-        """Replace a job's stored records of slow nodes with those in its status, `memory`.
-
-        `key` is the job's namespace and name, and `uid` is its UID. A node that the job no longer suspects is
-        removed. `annotates_nodes` is the job's `stragglers.annotateNodes`.
-        """
+        """Replace a job's stored suspicions with those in its `memory`."""
         uid = memory.origin or uid
         reported = (
             self._stored(node_suspicion, key, uid, annotates_nodes)
@@ -74,7 +64,7 @@ class SuspicionStore:
             self._lease.renew_now()
 
     def without_void(self, key: Key, uid: str, memory: JobStatus) -> JobStatus:
-        """Return a job's status, `memory`, without the records of slow nodes that expired or were cleared."""
+        """Return `memory` without the suspicions that have expired or were cleared."""
         history = memory.stragglers
         kept = tuple(
             node_suspicion
@@ -129,10 +119,7 @@ class SuspicionStore:
 
 
 def _bounded(suspicions: Iterable[StoredSuspicion]) -> tuple[StoredSuspicion, ...]:
-    """Return at most `MAX_SUSPICIONS` of these records of slow nodes, preferring the latest.
-
-    Every node keeps one record before any node keeps a second.
-    """
+    """Return the latest `MAX_SUSPICIONS`, but keep one of every node before a second of any."""
     latest_first = sorted(suspicions, key=lambda stored: (-stored.found_at, stored.node, stored.uid))
     count_by_node: Counter[str] = Counter()
     position_in_node = {}

@@ -165,10 +165,8 @@ class ReconcileWorkers:
             await cancel_all(self._tasks)
 
     async def drain(self, seconds: float) -> None:
-        """Make each task stop after its reconcile, and wait up to `seconds` for the running reconciles.
-
-        A task that is already waiting for a key can still take one.
-        """
+        """Make each task stop after its reconcile, and wait up to `seconds` for the running ones."""
+        # A task that is already waiting for a key can still take one.
         self._draining = True
         try:
             async with asyncio.timeout(seconds):

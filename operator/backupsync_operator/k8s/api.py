@@ -30,15 +30,13 @@ _JSON: Final = "application/json"
 _WEBHOOK: Final = "failed calling webhook"
 """Part of the API server's error message when a required admission webhook does not respond."""
 _MAY_NOT_BLOCK: Final = "cannot set blockOwnerDeletion"
-"""The words with which the admission plugin OwnerReferencesPermissionEnforcement refuses an object that sets
-`blockOwnerDeletion`. The operator then creates it again without that."""
+"""How the admission plugin OwnerReferencesPermissionEnforcement refuses `blockOwnerDeletion`."""
 _METADATA: Final = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 
 
 Object = dict[str, Any]
 RequestCounter = Callable[[str, str, str], None]
-"""A callback for metrics, with the verb, resource and HTTP status code of every request. The code is `none`
-if there was no response."""
+"""Takes the verb, resource and HTTP status code of every request; the code is `none` without a response."""
 
 
 class ApiError(BackupSyncError):
@@ -117,10 +115,7 @@ class Api:
     async def _post(
         self, kind: Kind, namespace: str | None, body: Object, query: dict[str, str] | None = None
     ) -> Object:
-        """POST a new object with the URL parameters `query`, and return the API server's version of it.
-
-        It retries without `blockOwnerDeletion` if the operator's Role may not set that.
-        """
+        """Create an object, without `blockOwnerDeletion` if the operator's Role may not set that."""
         try:
             return await self._request("POST", kind, kind.path(namespace), body, query=query)
         except Invalid as error:
@@ -131,10 +126,7 @@ class Api:
         return await self._request("POST", kind, kind.path(namespace), body, query=query)
 
     async def replace(self, kind: Kind, namespace: str | None, body: Object) -> Object:
-        """Replace an object if it still has the resourceVersion in `body`, and return it as stored.
-
-        Raises Conflict or another ApiError.
-        """
+        """Replace an object and return it as stored. Raises Conflict if its resourceVersion has changed."""
         return await self._request("PUT", kind, kind.path(namespace, body["metadata"]["name"]), body)
 
     async def patch(
@@ -152,11 +144,7 @@ class Api:
         uid: str,
         grace_seconds: float | None = None,
     ) -> Object:
-        """Delete an object if it still has this uid, and return the API server's response.
-
-        That is the object's last state, or a `Status`. `grace_seconds`, rounded up, overrides a pod's
-        termination grace period. Raises NotFound, Conflict or another ApiError.
-        """
+        """Delete an object, and return its last state or a `Status`. Raises Conflict if its uid differs."""
         body: Object = {
             "kind": "DeleteOptions",
             "apiVersion": "v1",
@@ -169,10 +157,7 @@ class Api:
         return await self._request("DELETE", kind, kind.path(namespace, name), body)
 
     async def uids(self, kind: Kind, namespace: str | None, selector: str = "") -> set[str]:
-        """Return the uids of the objects of a kind that match the label `selector`, or all if it is empty.
-
-        Only metadata is fetched. Raises ApiError.
-        """
+        """Return the uids of the objects that match the label `selector`, fetching only metadata."""
         return {item["metadata"]["uid"] async for item in self._items(kind, namespace, selector, _METADATA)}
 
     async def read_all(self, kind: Kind, namespace: str | None) -> list[Object]:
@@ -267,10 +252,7 @@ def _error_of(code: int, reason: str, message: str) -> type[ApiError]:
 
 
 async def load_configuration() -> Configuration:
-    """Load the in-cluster configuration, or the kubeconfig outside a pod or if $KUBECONFIG is set.
-
-    Raises BackupSyncError.
-    """
+    """Load the in-cluster configuration, or the kubeconfig outside a pod or if $KUBECONFIG is set."""
     config = Configuration()
     try:
         if "KUBERNETES_SERVICE_HOST" in os.environ and "KUBECONFIG" not in os.environ:
@@ -284,10 +266,7 @@ async def load_configuration() -> Configuration:
 
 
 def _renewal() -> Callable[[Configuration], Awaitable[None]]:
-    """Return a `refresh_api_key_hook` that reloads the kubeconfig's token, at most every `LOGIN_SECONDS`.
-
-    The tokens of cloud providers expire within minutes.
-    """
+    """Return a `refresh_api_key_hook` that reloads the token, since those of clouds expire within minutes."""
     due = time.monotonic() + LOGIN_SECONDS
 
     async def renew(configuration: Configuration) -> None:

@@ -16,11 +16,9 @@ from backupsync_operator.k8s.kinds import CLAIMS
 from backupsync_operator.k8s.nodes import seconds_of
 
 MAX_CLAIMS_PER_READ: Final = 4
-"""The most pending PVCs of one job whose events are read at a time. This limits the requests for a large job
-in which each pod has an ephemeral volume."""
+"""Limits the requests for a large job in which each pod has an ephemeral volume."""
 SELECTED_NODE: Final = "volume.kubernetes.io/selected-node"
-"""The annotation that the scheduler sets on a PVC once it has found a node for the pod, which then waits only
-for the volume."""
+"""The scheduler sets it on a PVC once it has a node for the pod, which then waits only for the volume."""
 ABOUT_BINDING: Final = re.compile(r"unbound immediate|VolumeBinding")
 """Matches the scheduler's messages for a pod whose PVC has no volume. They do not give the cause."""
 
@@ -36,15 +34,11 @@ class PendingClaim(NamedTuple):
 
 
 class PendingClaims:
-    """Tracks the unbound PVCs that one job's pods wait for, with their events.
-
-    The job's own PVCs come from the informer cache, and others are read on demand.
-    """
+    """Tracks the unbound PVCs that one job's pods wait for, with their events."""
 
     def __init__(self) -> None:
         self.needs_refresh = False
-        """Whether a pod may be waiting for an unbound PVC. The operator does not watch events, so `refresh`
-        must then be called again."""
+        """Whether a pod may be waiting for an unbound PVC, so that `refresh` must be called again."""
         self._pending: dict[str, PendingClaim] = {}
         self._bound: set[str] = set()
         self._read_at: dict[str, float] = {}
@@ -57,11 +51,7 @@ class PendingClaims:
     async def refresh(
         self, api: Api, pods: Iterable[Object], cached_claims: Mapping[str, Object], now: float
     ) -> None:
-        """Read the PVCs, and their events, of pods that have been unscheduled for a while.
-
-        This is rate-limited, and starts with the PVCs that were read least recently. `cached_claims` has the
-        informer cache's PVCs by name, which need no request. `now` is the Unix time in seconds.
-        """
+        """Read the PVCs, and their events, of pods that have been unscheduled for a while."""
         pod_by_claim = _waiting_pods(pods, cached_claims)
         self._bound &= pod_by_claim.keys()
         self._pending = {name: claim for name, claim in self._pending.items() if name in pod_by_claim}
@@ -78,10 +68,7 @@ class PendingClaims:
                 return
 
     async def _read(self, api: Api, name: str, pod: Object, cached: Object | None) -> bool:
-        """Update whether `pod` waits for the PVC `name`, and its events; return whether the API answered.
-
-        `cached` is the PVC from the informer cache. If it is None, the PVC is read from the API server.
-        """
+        """Update whether `pod` waits for the PVC `name`, and its events; return whether the API answered."""
         try:
             claim = cached or await api.find(CLAIMS, pod["metadata"]["namespace"], name)
         except ApiError as error:
@@ -100,10 +87,7 @@ class PendingClaims:
 
 
 def _waiting_pods(pods: Iterable[Object], cached_claims: Mapping[str, Object]) -> dict[str, Object]:
-    """Return by PVC name one unscheduled pod that may be waiting for that PVC to be bound.
-
-    A PVC that is not in `cached_claims`, the informer cache, is assumed to be possibly unbound.
-    """
+    """Return by PVC name one unscheduled pod that may be waiting for that PVC to be bound."""
     pod_by_claim: dict[str, Object] = {}
     for pod in pods:
         for name in _needed_claims(pod):
@@ -126,10 +110,7 @@ def _needed_claims(pod: Object) -> list[str]:
 
 
 def _waits_for(pod: Object, claim: Object) -> bool:
-    """Whether an unscheduled pod is held up by this unbound PVC.
-
-    On a full cluster it is the other way round: the PVC waits for the pod to get a node.
-    """
+    """Whether a pod waits for this PVC. On a full cluster, the PVC waits for the pod to get a node."""
     if _phase(claim) != "Pending":
         return False
     if SELECTED_NODE in (claim["metadata"].get("annotations") or {}):

@@ -19,15 +19,12 @@ MAX_MESSAGE_LENGTH: Final = 1024
 MAX_CACHED_COUNTS: Final = 4096
 """The most events whose counts the recorder remembers. It forgets the least recently written first."""
 REPEAT_SECONDS: Final = 30.0
-"""For how long after a Kubernetes Event was written an identical one is dropped, without raising its
-count."""
+"""For how long after an event was written an identical one is dropped, without raising its count."""
 RETRY_DELAYS: Final = (0.5, 2.0, 8.0, 30.0, 60.0)
-"""The seconds before each retry of a Kubernetes Event that could not be written. Later events wait
-meanwhile."""
+"""The seconds before each retry of an event. Later events wait meanwhile."""
 COMPONENT: Final = "backupsync-operator"
 REFUSAL_EVENT_SECONDS: Final = 600.0
-"""The minimum interval between two of a job's PeerRefused events, which report connections that its
-aggregator has rejected, for the same reason."""
+"""The minimum interval between two of a job's PeerRefused events with the same code."""
 
 _log = logging.getLogger(__name__)
 
@@ -46,10 +43,7 @@ class EventRecorder:
     def emit(
         self, key: Key, uid: str, kind: Literal["Normal", "Warning"], reason: reasons.Reason, message: str
     ) -> None:
-        """Queue a Kubernetes Event about a job, or drop it if the queue is full.
-
-        `key` (namespace and name) and `uid` identify the job.
-        """
+        """Queue an event about a job, or drop it if the queue is full."""
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         event = {
             "apiVersion": "v1",
@@ -147,10 +141,7 @@ class EventRecorder:
 
 
 def event_name(key: Key, uid: str, kind: str, reason: str, message: str) -> str:
-    """Return a deterministic name for a job's Kubernetes Event, so that a repeat updates the same object.
-
-    `key` (namespace and name) and `uid` identify the job, and `kind` is the event's type, Normal or Warning.
-    """
+    """Return a deterministic name for an event, so that a repeat updates the same object."""
     digest = hashlib.sha256("\0".join((uid, kind, reason, message)).encode()).hexdigest()
     return f"{key.name}.{digest[:16]}"
 
@@ -167,14 +158,12 @@ class LastRefusalEvent(NamedTuple):
 def refusal_events(
     refusals: Iterable[Refusal], reported: Mapping[str, LastRefusalEvent], now: float
 ) -> tuple[list[str], dict[str, LastRefusalEvent]]:
-    """Return the due messages about connections that the aggregator rejected, and `reported` updated.
+    """Return the due messages about the connections that the aggregator refused, and `reported` updated.
 
-    A refusal is a connection that the aggregator rejected, and its code names the reason. `refusals` is the
-    aggregator's cumulative log, oldest first. A code is reported again only if it has a new peer or count,
-    and `REFUSAL_EVENT_SECONDS` have passed.
-
-    There is one message per code, not per peer: an unknown peer chooses its name and could flood the events.
+    `refusals` is the aggregator's cumulative log, oldest first.
     """
+    # There is one message per code, not per peer: an unknown peer chooses its name and could flood the
+    # events.
     by_code: dict[str, list[Refusal]] = {}
     for refusal in refusals:
         by_code.setdefault(refusal.code, []).append(refusal)

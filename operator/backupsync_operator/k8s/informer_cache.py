@@ -39,8 +39,7 @@ _POD_STATUS: Final = (
 )
 _MAX_DELETED_UIDS: Final = 10_000
 _MAX_REMOVED_PODS: Final = 2 * MAX_WORKERS
-"""The most deleted pods per job whose last state is kept until a reconcile has seen it. It matters only for a
-job that is not being reconciled, whose list would grow without limit."""
+"""Bounds the deleted pods that are kept for a job that is not being reconciled."""
 
 
 class InformerCache:
@@ -49,18 +48,15 @@ class InformerCache:
     def __init__(self) -> None:
         self.nodes: dict[str, Object] = {}
         self.deleted_nodes: set[str] = set()
-        """The names of the nodes that were deleted while a cached pod was on them. Any other node that is
-        missing from `nodes` may just not be cached yet."""
+        """The nodes that were deleted under a cached pod. Other missing nodes may not be cached yet."""
         self._objects: dict[Kind, dict[Key, dict[str, Object]]] = {
             kind: {} for kind in (JOBS, *CHILDREN, WORKLOADS)
         }
         self._deleted: dict[str, None] = {}
-        """The uids of recently deleted objects. They are not cached again if an API response arrives after
-        the watch has reported the deletion."""
+        """Recently deleted uids, which a late response must not bring back into the cache."""
         self._removed_pods: dict[Key, list[Object]] = {}
         self._unannounced: dict[str, tuple[Key, ...]] = {}
-        """By uid, the jobs to reconcile when the next watch event for an object arrives. The response to the
-        operator's own patch has already updated the cache, so that event would otherwise show no change."""
+        """By uid, the jobs to reconcile at the next watch event, whose change a patch has already cached."""
 
     @property
     def jobs(self) -> list[Key]:
@@ -77,10 +73,7 @@ class InformerCache:
         return self._put(kind, resource) or unannounced
 
     def put_patched(self, kind: Kind, resource: Object) -> None:
-        """Cache the object that a patch returned, and make its next watch event still trigger a reconcile.
-
-        The response may include changes by others, which would otherwise go unnoticed.
-        """
+        """Cache a patch's response. It may have changes by others, so its watch event still reconciles."""
         if keys := self.put(kind, resource):
             self._unannounced[resource["metadata"].get("uid", "")] = keys
 
@@ -133,21 +126,14 @@ class InformerCache:
         return self._removed_pods.get(key, [])
 
     def forget_removed_pods(self, key: Key, pods: list[Object]) -> None:
-        """Discard the last state of these deleted pods, which the cache has kept to show how they exited.
-
-        Call this once a reconcile has seen them and stored the job's status.
-        """
+        """Discard deleted pods, once a reconcile has seen them and stored the job's status."""
         if unseen := [pod for pod in self._removed_pods.pop(key, ()) if pod not in pods]:
             self._removed_pods[key] = unseen
 
     def prune(
         self, kind: Kind, namespace: str | None, cached_uids: set[str], listed_uids: set[str]
     ) -> tuple[Key, ...]:
-        """Remove the cached objects that a relist shows to be deleted, and return the jobs to reconcile.
-
-        These are the objects of `namespace` (None: all) in `cached_uids`, from before the list, but not in
-        `listed_uids`.
-        """
+        """Remove the objects that a relist shows to be deleted, and return the jobs to reconcile."""
         deleted_uids = cached_uids - listed_uids
         keys: list[Key] = []
         for cached in list(self.objects(kind)):
@@ -163,17 +149,11 @@ class InformerCache:
         return (cached for by_name in self._objects[kind].values() for cached in by_name.values())
 
     def children(self, kind: Kind, key: Key) -> dict[str, Object]:
-        """Return by name the cached objects of one kind, such as pods, that belong to the job named by `key`.
-
-        They include those of an earlier job of the same name. The caller must not modify the result.
-        """
+        """Return by name a job's objects, also those of an earlier job of its name. Do not modify them."""
         return self._objects[kind].get(key, {})
 
     def owned(self, kind: Kind, key: Key, uid: str) -> dict[str, Object]:
-        """Return by name the cached objects of one kind that the job with this `uid` owns.
-
-        Those of an earlier job of the same name are left out.
-        """
+        """Return by name the objects that the job with this `uid` owns."""
         return {name: cached for name, cached in self.children(kind, key).items() if owned_by(cached, uid)}
 
     def _put_node(self, trimmed: Object) -> tuple[Key, ...]:
@@ -213,14 +193,11 @@ def owned_by(cached: Object, uid: str) -> bool:
 
 
 def key_of(kind: Kind, resource: Object) -> Key | None:
-    """Return the namespace and name of the job that an object is or belongs to; None if it has no job.
-
-    The owner reference takes precedence over the label, because a pod whose label was edited must stay
-    tracked.
-    """
+    """Return the key of the job that an object is or belongs to, if any."""
     meta = resource["metadata"]
     if kind is JOBS:
         return Key(meta.get("namespace", ""), meta["name"])
+    # The owner reference takes precedence, because a pod whose label was edited must stay tracked.
     owners = (o.get("name") for o in meta.get("ownerReferences") or [] if o.get("kind") == KIND)
     name = next(owners, None) or (meta.get("labels") or {}).get(names.JOB_LABEL)
     return Key(meta.get("namespace", ""), name) if name else None
@@ -262,10 +239,7 @@ def strip_unused_fields(kind: Kind, resource: Object) -> Object:
 
 
 def _container_resources(pod: Object) -> Iterator[Object]:
-    """Yield the name and resources of a pod's main container, for the cached copy of the pod.
-
-    Of a worker, only the memory limit is kept, because nothing else is used and workers are many.
-    """
+    """Yield the name and resources of a pod's main container. Workers are many, and need only one limit."""
     for container in (pod.get("spec") or {}).get("containers") or ():
         name = container.get("name")
         resources = container.get("resources") or {}
@@ -294,10 +268,7 @@ def _relevant_fields(kind: Kind, cached: Object) -> Object:
 
 
 def _foreign_uid(job: Object) -> str:
-    """Return the uid in a job's status if it is another job's, as after a restore from a backup.
-
-    Otherwise the result is an empty string.
-    """
+    """Return the uid in a job's status if it is another job's, as after a restore; otherwise empty."""
     value: Any = job["status"]
     for field in ("memory", "progress", "uid"):
         value = value.get(field) if isinstance(value, dict) else None

@@ -55,8 +55,7 @@ CLUSTER_QUEUES: Final = Kind(WORKLOADS.group, WORKLOADS.version, "clusterqueues"
 FLAVORS: Final = Kind(WORKLOADS.group, WORKLOADS.version, "resourceflavors", namespaced=False)
 PRIORITIES: Final = Kind(WORKLOADS.group, WORKLOADS.version, "workloadpriorityclasses", namespaced=False)
 POD_PRIORITIES: Final = Kind("scheduling.k8s.io", "v1", "priorityclasses", namespaced=False)
-"""The resource type of pods' PriorityClasses. Like Kueue's own types, it is read only if the Kueue
-integration is enabled."""
+"""Like Kueue's own types, it is read only if the Kueue integration is enabled."""
 
 CHILDREN: Final = (PODS, SERVICES, CLAIMS, BUDGETS)
 """The kinds of object that the operator creates for jobs and watches, selected by their label."""

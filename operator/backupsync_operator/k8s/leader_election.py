@@ -27,14 +27,12 @@ from backupsync_operator.k8s.api import (
 from backupsync_operator.k8s.kinds import LEASES
 
 RETRY_FRACTION: Final = 1 / 7
-"""The interval between tries to acquire or renew the Lease, as a fraction of its duration (client-go: 2 s of
-15 s)."""
+"""The interval between tries, as a fraction of the Lease's duration (client-go: 2 s of 15 s)."""
 DEADLINE_FRACTION: Final = 2 / 3
-"""How long the leader may go without renewing its Lease before it gives up, as a fraction of the Lease's
-duration (client-go: 10 s of 15 s)."""
+"""The time without a renewal after which the leader gives up, likewise (client-go: 10 s of 15 s)."""
 REQUEST_FRACTION: Final = 1 / 6
-"""Request timeout as a fraction of the lease duration. A dead connection is closed in time to retry on a new
-one, so the election needs its own `Api`, whose connection pool nothing else uses.
+"""The request timeout, likewise. A dead connection is closed in time to retry on a new one, so the election
+needs its own `Api`, whose connection pool nothing else uses.
 """
 
 _LABELS: Final = {"app.kubernetes.io/name": "backupsync"}
@@ -72,14 +70,11 @@ class LeaderElector:
         self._retry_seconds = seconds * RETRY_FRACTION if pause is None else pause
         self._held: Object | None = None
         self._seen: tuple[Any, float] = (None, 0.0)
-        """The holder, term and renewal time last read from another operator's Lease, and the event loop's
-        time at which they were first seen. The Lease's expiry counts from then."""
+        """Another holder's name, term and renewal, and the loop's time at which they were first seen."""
         self.renewed_at = 0.0
-        """When this process last acquired or renewed the leader's Lease, on the asyncio event loop's
-        clock."""
+        """The loop's time at which this process last acquired or renewed the Lease."""
         self.own_annotations: Callable[[], Mapping[str, str | None]] = dict
-        """A callback that returns the annotations to write to the Lease with each renewal. A value of None
-        removes that annotation."""
+        """Returns the annotations to write with each renewal. A value of None removes one."""
         self._annotations_refused = False
         self._renewal_requested = asyncio.Event()
 
@@ -116,10 +111,7 @@ class LeaderElector:
         return self.term
 
     async def hold(self) -> None:
-        """Keep renewing the leader's Lease until cancelled.
-
-        Raises LeaseLost if it cannot be renewed in time.
-        """
+        """Keep renewing the Lease until cancelled. Raises LeaseLost if that fails for too long."""
         loop = asyncio.get_running_loop()
         while True:
             with suppress(TimeoutError):
@@ -231,10 +223,7 @@ class LeaderElector:
                 return
 
     def _updated(self, spec: Object, *, annotate: bool) -> Object:
-        """Return a copy of the held Lease with the fields in `spec` changed, to be written back.
-
-        With `annotate`, it also gets the annotations from `own_annotations`.
-        """
+        """Return a copy of the held Lease with `spec` changed, and with `own_annotations` if `annotate`."""
         assert self._held is not None
         merged = {**self.annotations, **(self.own_annotations() if annotate else {})}
         annotations = {key: value for key, value in merged.items() if value is not None}
@@ -260,10 +249,7 @@ class LeaderElector:
             raise Transient(0, "NoAnswer", f"no response within {seconds:.1f} s") from None
 
     async def _reread(self, cause: ApiError) -> None:
-        """Read the Lease again after a write has conflicted. Raises LeaseLost if it is no longer ours.
-
-        It may still be ours, as when the response to an earlier write was lost.
-        """
+        """After a conflict, as from a lost response, raise LeaseLost unless the Lease is still ours."""
         assert self._held is not None
         try:
             lease = await self._with_timeout(self._api.find(LEASES, self._namespace, self._name))

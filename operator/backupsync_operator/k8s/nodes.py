@@ -43,8 +43,7 @@ class NodeState(NamedTuple):
     """The node's name; empty while the pod is unscheduled."""
     ready: bool
     lost: bool
-    """Whether the pod's node counts as lost: it was deleted or has been unreachable for the grace period, or
-    the pod is stuck terminating."""
+    """Whether the node was deleted or stayed unreachable for the grace period, or the pod is stuck on it."""
     deleted: bool = False
 
 
@@ -55,12 +54,7 @@ def node_state(
     grace_seconds: float,
     deleted_nodes: Collection[str] = (),
 ) -> NodeState:
-    """Return the state of the pod's node at `now` (Unix seconds).
-
-    A node counts as lost once it has been unreachable for `grace_seconds`, or at once if `deleted_nodes`
-    names it. `nodes` is None for a namespaced operator, which can only go by the pod itself: its status, and
-    whether it is stuck terminating.
-    """
+    """Return the state of the pod's node. `nodes` is None for a namespaced operator, which sees only pods."""
     name = (pod.get("spec") or {}).get("nodeName") or ""
     if not name:
         return NodeState("", ready=True, lost=False)
@@ -119,10 +113,7 @@ def notice_of(node: Mapping[str, Any] | None, keys: Sequence[str]) -> str:
 
 
 def with_notices(replicas: Iterable[Replica], nodes: Nodes, keys: Sequence[str]) -> tuple[Replica, ...]:
-    """Return `replicas` (a job's pods), each with the taint announcing its node's removal as `notice`.
-
-    That is the first of the taint `keys` that the node has, or "" if it has none.
-    """
+    """Return `replicas`, each with the `notice_of` its node."""
     return tuple(
         structs.replace(replica, notice=notice_of(nodes.get(replica.node), keys)) for replica in replicas
     )
@@ -137,10 +128,7 @@ def terminating_nodes(nodes: Nodes, keys: Collection[str]) -> dict[str, Taints]:
 
 
 def tolerated_nodes(tolerations: Any, nodes: Mapping[str, Taints]) -> list[str]:
-    """Return the sorted names of the `nodes` whose taints a pod with these tolerations would tolerate.
-
-    The list is cut to `MAX_NODES`, the most nodes that a job avoids.
-    """
+    """Return the sorted names of up to `MAX_NODES` of the `nodes` whose taints these tolerations allow."""
     well_formed = (
         [t for t in tolerations if isinstance(t, Mapping)] if isinstance(tolerations, Sequence) else []
     )

@@ -24,16 +24,14 @@ from backupsync_operator.k8s.kinds import EVENTS
 from backupsync_operator.k8s.nodes import Nodes, NodeState, node_state, seconds_of
 
 _ALIASES: Final = {"ErrImagePull": reasons.IMAGE_PULL_BACK_OFF}
-"""Maps a container's waiting reason to the one under which it is reported. The kubelet alternates between
-ErrImagePull and ImagePullBackOff for the same image, which would look like a change."""
+"""The kubelet alternates between these reasons for the same image, which would look like a change."""
 _OWN_DEADLINE: Final = "DeadlineExceeded"
 Pod = Mapping[str, Any]
 Part = Mapping[str, Any]
 EVENT_READ_SECONDS: Final = 10.0
 """How long a pod may be pending before its events are read, and the interval between reads."""
 MAX_PODS_PER_READ: Final = 4
-"""The most pending pods of one job whose events are read at a time. This limits the requests for a large job,
-and is enough for one pod of each role."""
+"""Limits the requests for a large job, and is enough for one pod of each role."""
 PULLING: Final = reasons.PULLING
 _NOT_BLOCKING: Final = (
     "FailedScheduling",  # the pod has been scheduled since
@@ -44,8 +42,7 @@ _NOT_BLOCKING: Final = (
 """The reasons of warning events that do not keep a scheduled pod from starting."""
 _STARTUP_PROBE: Final = "Startup probe"
 _WRITE_CONFLICT: Final = "the object has been modified"
-"""The words of a harmless write conflict that the scheduler reports for pods that share a new PVC. It
-retries, but leaves the message in the pod's condition, so the operator ignores it."""
+"""A harmless conflict over a shared new PVC. The scheduler retries, but leaves it in the pod's condition."""
 
 _log = logging.getLogger(__name__)
 
@@ -58,12 +55,7 @@ def replicas(
     grace_seconds: float,
     deleted_nodes: Collection[str] = (),
 ) -> tuple[Replica, ...]:
-    """Convert a job's pods into `Replica` records, from which the operator decides what to start and stop.
-
-    `aggregator` is the latest status of the job's aggregator, if any. `nodes` is None if they cannot be read,
-    and `grace_seconds` is how long a node may be unreachable before it counts as lost. The nodes named in
-    `deleted_nodes` count as lost at once. `now` is in Unix seconds.
-    """
+    """Convert a job's pods into replicas. The last four arguments are those of `node_state`."""
     members = aggregator.members if aggregator is not None else ()
     starts = {(member.rank, member.attempt): member.start for member in members}
     converted = (
@@ -125,11 +117,7 @@ def _classify(base: Replica, container: Part, status: Part) -> Replica:
 
 
 def _exited(base: Replica, ended: Part, status: Part) -> Replica:
-    """Return the replica `base` marked as exited, with the kind of exit and a message.
-
-    `ended` is its container's `terminated` state, and `status` is the pod's. The exit code decides the kind,
-    but a disruption of the pod takes precedence unless the code means a permanent error.
-    """
+    """Return `base` as exited; `ended` is its container's `terminated` state, and `status` the pod's."""
     code = int(ended.get("exitCode") or 0)
     reason = str(ended.get("reason") or "")
     text = pod_status.termination_message(ended)
@@ -171,19 +159,13 @@ def _exited(base: Replica, ended: Part, status: Part) -> Replica:
 
 
 def _sidecars_running(base: Replica, status: Part) -> bool:
-    """Whether a container other than the replica's main one has yet to end, which keeps the pod alive.
-
-    Native sidecars (init containers that keep running) do not count, as the kubelet stops them itself.
-    """
+    """Whether another container keeps the pod alive. The kubelet stops native sidecars itself."""
     others = (c for c in status.get("containerStatuses") or () if c.get("name") != base.id.role)
     return any("terminated" not in (c.get("state") or {}) for c in others)
 
 
 def _never_ran(base: Replica, status: Part) -> Replica:
-    """Return the replica `base` marked as exited, for a pod that ended before its main container ran.
-
-    The pod's `status` gives the cause, such as a failed init container or a node that rejected the pod.
-    """
+    """Return `base` as exited, for a pod that ended before its main container ran."""
     gone = structs.replace(base, phase="Exited", ready=None)
     init = pod_status.newest_init_container(status)
     ended = pod_status.state(init, "terminated")
@@ -241,7 +223,6 @@ def _exceeded_own_limit(status: Part) -> bool:
 
 
 def _evicted(status: Part) -> str:
-    """Return the status message of an evicted pod with `evicted: ` in front, since the kubelet omits that."""
     return f"evicted: {str(status.get('message') or '').strip()}"
 
 
@@ -269,31 +250,22 @@ def _normalize_reason(waiting: pod_status.WaitingReason) -> pod_status.WaitingRe
 
 
 def _exit_message(code: int, reason: str) -> str:
-    """Return a message with a container's exit code and reason, or "" if the reason is an ordinary one."""
     return "" if reason in ("", "Error", "Completed", "OOMKilled") else f"exit code {code} ({reason})"
 
 
 class PodEvents:
-    """The latest events of one job's pending pods.
-
-    They are listed on demand, as a cluster has too many to watch.
-    """
+    """The latest events of one job's pending pods, listed on demand as a cluster has too many to watch."""
 
     def __init__(self) -> None:
         self._newest: dict[str, tuple[str, str]] = {}
-        """By the name of a pending pod, the reason and message of its newest event; empty strings if that
-        does not explain the wait."""
+        """The `cause` of each pending pod, by name."""
         self._read_at: dict[str, float] = {}
         self._next_read_at = 0.0
 
     async def refresh(
         self, api: Api, replicas: Iterable[Replica], pods: Mapping[str, Object], now: float
     ) -> None:
-        """Read the events of scheduled pods that have been pending for a while without a reason.
-
-        This is rate-limited, and starts with the pods that were read least recently. `pods` has the pod of
-        each of the job's `replicas` by name, and `now` is in Unix seconds.
-        """
+        """Read the events of pods that have been pending for a while without a reason, at a limited rate."""
         overdue = [
             r.pod
             for r in sorted(replicas, key=lambda replica: replica.id.rank)  # one of each role comes first
@@ -335,11 +307,8 @@ def is_pending_without_reason(replica: Replica) -> bool:
 
 
 def cause(events: Iterable[Object]) -> tuple[str, str]:
-    """Return the reason and message of a pod's newest event, if that is a warning or an image pull.
-
-    Otherwise both are empty. Any later event, such as Pulled, shows that the kubelet got past an earlier
-    warning.
-    """
+    """Return the reason and message of a pod's newest event if it is a warning or a pull; else empty."""
+    # Any later event, such as Pulled, shows that the kubelet got past an earlier warning.
     newest = max((e for e in events if e.get("reason") not in _NOT_BLOCKING), key=event_order, default={})
     if newest.get("type") != "Warning" and newest.get("reason") != PULLING:
         return "", ""

@@ -16,9 +16,9 @@ from backupsync_operator.kueue.workload import KEPT_ANNOTATION
 WorkloadUpdate = Literal[
     "", "request", "deletion", "release", "reclaim", "ready", "unready", "priority", "finish"
 ]
-"""The next change to make to a job's Kueue Workload: none (empty), create or update it (`request`), delete
-it, clear its reservation (`release`), give up the quota of surplus workers (`reclaim`), set PodsReady to true
-or false, change its priority, or mark it finished."""
+"""The next change to a job's Workload, if any. `request` creates or updates it, `release` clears its
+reservation, and `reclaim` gives up the quota of surplus workers.
+"""
 _REQUEUE_IMMEDIATELY: Final = ("Preempted", "NodeFailures")
 """Eviction reasons after which a job is requeued immediately; for the others, Kueue decides when."""
 _RECOVERING: Final = "WaitForRecovery"
@@ -36,8 +36,7 @@ class JobQueueState(NamedTuple):
     alive: bool = False
     """Whether any of the job's pods has not ended."""
     ready: bool | None = None
-    """The value for the Workload's PodsReady condition: true if the job is Ready, and also if the pods that
-    it needs are running; None if that is unknown."""
+    """The value for PodsReady: whether the job is Ready or the pods that it needs run; None if unknown."""
     priority: str = ""
     """The WorkloadPriorityClass that the job's label names; empty without that label."""
 
@@ -54,24 +53,22 @@ class Admission(NamedTuple):
     """The message that says why Kueue does not let the job run; empty if nothing holds it back."""
     evicted: bool = False
     capacity: int | None = None
-    """The number of workers that the job's Kueue quota covers; None if Kueue has not admitted it, or it has
-    no queue."""
+    """The number of workers that the job's quota covers; None if it is not admitted, or has no queue."""
     update: WorkloadUpdate = ""
 
 
 def effective_queue(label: str, workload: Mapping[str, Any] | None, state: JobQueueState) -> str:
-    """Return the LocalQueue that a job is in, given its queue `label`; empty if it is in none.
-
-    No webhook prevents changing the label of a running job, so the Workload's queue takes precedence. A job
-    that lost its label stays in its queue even after an eviction, or it would restart outside the quota.
-    """
+    """Return the LocalQueue that a job is in, given its queue `label`; empty if it is in none."""
     if workload is None:
         return label
     workload_queue = str(workload["spec"].get("queueName") or label)
+    # No webhook prevents changing the label of a running job.
     if state.running and has_quota(workload):
         return workload_queue
     if label:
         return label
+    # A job that lost its label stays in its queue even after an eviction, or it would restart outside the
+    # quota.
     was_kept = KEPT_ANNOTATION in (workload["metadata"].get("annotations") or {})
     return workload_queue if was_kept else ""
 
@@ -82,10 +79,7 @@ def has_quota(workload: Mapping[str, Any]) -> bool:
 
 
 def decide(queue: str, workload: Mapping[str, Any] | None, state: JobQueueState) -> Admission:
-    """Return whether Kueue lets a job run, and the next change to make to its Workload.
-
-    `workload` is None if the job has none yet.
-    """
+    """Return whether Kueue lets a job run, and the next change to make to its Workload."""
     if state.phase in ("Succeeded", "Failed"):
         nothing_to_finish = workload is None or state.alive or _is_true(workload, "Finished")
         return Admission(update="" if nothing_to_finish else "finish")
@@ -121,10 +115,9 @@ def _update_while_admitted(workload: Mapping[str, Any], state: JobQueueState) ->
 
 
 def fit_to_quota(job: BackupSyncJob, room: int | None, told: Desired | None) -> BackupSyncJob:
-    """Return `job` with its workers and backup workers cut to `room`, the number that Kueue admitted.
+    """Return `job` cut to the `room` for workers that Kueue admitted, backup workers first.
 
-    The counts in `told`, the desired state last sent to the aggregator, are kept if they fit. Otherwise
-    backup workers are cut first. The job is unchanged if it fits, or `room` is None.
+    The counts that the aggregator was last `told` are kept if they fit.
     """
     wanted = job.spec.aggregation
     if room is None or wanted.total <= room or room < 1:
@@ -190,10 +183,7 @@ def _is_deleting(workload: Mapping[str, Any]) -> bool:
 
 
 def release_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
-    """Return the Workload status patch that clears an evicted job's quota reservation, which requeues it.
-
-    `now` is in Unix seconds.
-    """
+    """Return the status patch that clears an evicted job's quota reservation, which requeues it."""
     eviction = condition(workload, "Evicted")
     reason = str(eviction.get("reason") or "Pending")
     text = str(eviction.get("message") or "")
@@ -211,29 +201,20 @@ def release_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
 
 
 def ready_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
-    """Return the Workload status patch that sets PodsReady=True at `now` (Unix seconds).
-
-    Kueue may evict workloads that are not ready in time.
-    """
+    """Return the status patch that sets PodsReady=True, without which Kueue may evict the job."""
     text = "All pods reached readiness and the workload is running"
     reason = "Recovered" if condition(workload, "PodsReady").get("reason") == _RECOVERING else "Started"
     return {"conditions": _with_conditions(workload, [("PodsReady", "True", reason, text)], now)}
 
 
 def unready_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
-    """Return the Workload status patch that sets PodsReady=False at `now` (Unix seconds).
-
-    That starts Kueue's `waitForPodsReady.recoveryTimeout`.
-    """
+    """Return the status patch that sets PodsReady=False, which starts Kueue's `recoveryTimeout`."""
     text = "The job lacks its aggregator or a shard, or has fewer workers than an iteration needs"
     return {"conditions": _with_conditions(workload, [("PodsReady", "False", _RECOVERING, text)], now)}
 
 
 def finished_patch(workload: Mapping[str, Any], phase: str, text: str, now: float) -> dict[str, Any]:
-    """Return the Workload status patch that sets Finished=True, which releases the job's quota.
-
-    The job's final `phase` becomes the condition's reason, and `text` its message. `now` is in Unix seconds.
-    """
+    """Return the status patch that sets Finished=True, which releases the job's quota."""
     return {"conditions": _with_conditions(workload, [("Finished", "True", phase, text)], now)}
 
 
@@ -246,10 +227,7 @@ def reclaim_patch(workload: Mapping[str, Any], total: int) -> dict[str, Any]:
 def _with_conditions(
     workload: Mapping[str, Any], changes: list[tuple[str, str, str, str]], now: float
 ) -> list[dict[str, Any]]:
-    """Return all of a Workload's conditions with `changes` applied, as a merge patch replaces the whole list.
-
-    Each change is (type, status, reason, message). `now` is the transition time, in Unix seconds.
-    """
+    """Apply each (type, status, reason, message), and return all conditions: a merge patch replaces lists."""
     conditions = {c["type"]: dict(c) for c in workload["status"].get("conditions") or ()}
     for kind, status, reason, message in changes:
         before = conditions.get(kind, {})

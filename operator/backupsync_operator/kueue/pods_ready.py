@@ -19,12 +19,7 @@ from backupsync_operator.render import JobContext
 def needed_pods_run(
     context: JobContext, workload: Mapping[str, Any], replicas: Iterable[Replica], now: float
 ) -> bool:
-    """Whether enough pods of each role are running for the job to train.
-
-    This sets the PodsReady condition of the job's Kueue `workload`. Backup workers are not needed, except in
-    a DDP job, and a job whose `belowQuorum` policy lets it train with fewer workers may need only that
-    minimum.
-    """
+    """Whether enough pods of each role are running for the job to train."""
     # A pod and its replacement count once.
     running = {(replica.id.role, replica.id.rank) for replica in replicas if _runs(replica)}
     running_by_role = Counter(role for role, _ in running)

@@ -19,10 +19,7 @@ _log = logging.getLogger(__name__)
 
 
 class TopologyCheck:
-    """Warns if a job's Kueue queue uses topology-aware scheduling, which the operator does not support.
-
-    It checks when the job enters the queue, and when Kueue assigns flavors. It never fails a job.
-    """
+    """Checks a job when it enters its queue, and when Kueue assigns flavors. It never fails a job."""
 
     def __init__(
         self, api: Api, read_flavor: Callable[[str], Awaitable[Object]], events: EventRecorder | None
@@ -36,11 +33,7 @@ class TopologyCheck:
         """For each job, the queue about whose topology-aware scheduling it has already been warned."""
 
     async def warn(self, record: JobRecord, queue: str, workload: Object | None) -> None:
-        """Emit one warning event for a job if a ResourceFlavor of its Kueue `queue` names a topology.
-
-        The operator does not support topology-aware scheduling. Nothing is checked if the job has finished,
-        or if `workload`, its Kueue Workload, is None.
-        """
+        """Emit one warning for a job if a ResourceFlavor of its `queue` names a topology."""
         if self._events is None or workload is None or record.memory.phase in ("Succeeded", "Failed"):
             return
         assigned = flavors_of(workload)

@@ -14,14 +14,11 @@ from backupsync_operator.render.scheduling import Placement
 
 PRIORITY_LABEL: Final = "kueue.x-k8s.io/priority-class"
 JOB_LABEL: Final = "kueue.x-k8s.io/job-uid"
-"""The label of a Workload that holds its job's uid. Kueue uses it to name a preempting job in its
-messages."""
+"""Holds the job's uid, with which Kueue names a preempting job in its messages."""
 DIGEST_ANNOTATION: Final = "backupsync.dev/asked"
-"""The annotation of a Workload with a hash of the spec that the operator requested, to notice changes. The
-stored spec has defaults filled in, and cannot be compared."""
+"""Holds a hash of the requested spec. The stored spec has defaults filled in, and cannot be compared."""
 KEPT_ANNOTATION: Final = "backupsync.dev/kept-in-queue"
-"""The annotation that marks a Workload whose job stays in its queue, although its queue label was changed or
-removed while it was admitted."""
+"""Marks a Workload whose job stays in its queue, although its label was changed while it was admitted."""
 _POD: Final = (
     "nodeSelector",
     "affinity",
@@ -40,8 +37,7 @@ class Priority(NamedTuple):
     """A priority class and its value."""
 
     group: str
-    """The API group of the class: `kueue.x-k8s.io` for a WorkloadPriorityClass, or `scheduling.k8s.io` for a
-    PriorityClass."""
+    """`kueue.x-k8s.io` for a WorkloadPriorityClass, or `scheduling.k8s.io` for a PriorityClass."""
     name: str
     value: int
 
@@ -57,10 +53,7 @@ def queue_of(resource: Mapping[str, Any]) -> str:
 
 
 def default_priority(classes: Iterable[Mapping[str, Any]]) -> Priority | None:
-    """Return the PriorityClass with `globalDefault`, or None if there is none.
-
-    If there are several, Kubernetes uses the lowest.
-    """
+    """Return the PriorityClass with `globalDefault`, if any. Of several, Kubernetes uses the lowest."""
     defaults = (
         Priority(
             POD_PRIORITIES.group, priority_class["metadata"]["name"], int(priority_class.get("value", 0))
@@ -79,10 +72,7 @@ def priority_fields(priority: Priority) -> dict[str, Any]:
 
 
 def requested_priority(resource: Mapping[str, Any], pod_sets: list[dict[str, Any]]) -> tuple[str, str] | None:
-    """Return the API group and name of the priority class from the job's label, or else its templates.
-
-    Returns None if neither names one.
-    """
+    """Return the API group and name of the priority class in the job's label, or else in its templates."""
     if name := (resource["metadata"].get("labels") or {}).get(PRIORITY_LABEL):
         return WORKLOADS.group, str(name)
     named = (p["template"]["spec"].get("priorityClassName") for p in pod_sets)
@@ -136,10 +126,7 @@ def flavors_of(workload: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def placements(workload: Mapping[str, Any], flavors: Mapping[str, Mapping[str, Any]]) -> dict[str, Placement]:
-    """Return, by pod role, the node selector, tolerations and metadata that Kueue's admission adds.
-
-    They come from the Workload's admission checks and its ResourceFlavors, which `flavors` has by name.
-    """
+    """Return by role what the Workload's admission checks and its `flavors` add to the pods."""
     by_role: dict[str, Placement] = {}
     for assignment in _assignments(workload):
         placement = Placement()

@@ -66,30 +66,20 @@ _log = logging.getLogger(__name__)
 
 
 class Grant(NamedTuple):
-    """What Kueue allows a job to do, where its pods must run, and when to reconcile it again.
-
-    `placements` has the node selector, tolerations and metadata that Kueue has assigned to each role's pods.
-    """
+    """What Kueue allows a job to do, where its pods must run, and when to reconcile it again."""
 
     turn: Admission = Admission()
     """What Kueue allows the job to do."""
     placements: Mapping[str, Placement] = {}
     again: float | None = None
-    """The seconds after which to reconcile the job again for its Workload's sake; None if that is not
-    needed."""
+    """The seconds after which the Workload needs another reconcile, if any."""
     rejections: tuple[Rejection, ...] = ()
-    """Why Kueue keeps the job from getting all of its pods: it requests more workers than were admitted, or
-    its Workload or ResourceFlavors cannot be read."""
+    """Why Kueue keeps the job from getting all of its pods."""
     placeable: bool = True
-    """Whether pods may be created; False while the job's Kueue Workload or ResourceFlavors cannot be read,
-    because a new pod could land on a node outside its quota."""
+    """False while the Workload or its flavors cannot be read: a new pod could land outside its quota."""
 
     def limit(self, plan: Plan) -> Plan:
-        """Return a reconcile's planned actions, without pod creations while their nodes are unknown.
-
-        That is so while the job's Kueue Workload or ResourceFlavors cannot be read. The next reconcile plans
-        those pods again.
-        """
+        """Return `plan` without new pods unless they are `placeable`. The next reconcile plans them again."""
         if self.placeable:
             return plan
         return structs.replace(plan, actions=tuple(a for a in plan.actions if not isinstance(a, Start)))
@@ -98,10 +88,7 @@ class Grant(NamedTuple):
 async def watch_workloads(
     api: Api, namespaces: tuple[str, ...], watch: Callable[[], Awaitable[None]]
 ) -> None:
-    """Wait until Kueue is installed, and then run `watch`, which watches its Workloads.
-
-    Watching a kind that the API server does not serve would be fatal. Empty `namespaces` means all.
-    """
+    """Run `watch` once Kueue is installed, since watching a kind that is not served would be fatal."""
     logged = ""
     while True:
         try:
@@ -143,10 +130,9 @@ class WorkloadReconciler:
         """Jobs without a queue label that are known to have no Workload."""
 
     async def admit(self, record: JobRecord, resource: Object, context: JobContext) -> Grant:
-        """Update the job's Kueue Workload and return what the job may do now.
+        """Update the job's Workload, and return what the job may do now.
 
-        `resource` is the job's object as read from the API server. Raises ApiError on a transient failure to
-        look up the Workload, or to delete one that is no longer needed.
+        Raises ApiError only on a transient failure to look up the Workload, or to delete a needless one.
         """
         label = queue_of(resource)
         state = self._job_state(record, resource, context)
@@ -222,15 +208,12 @@ class WorkloadReconciler:
         return needed_pods_run(context, existing, replicas, now) or ready
 
     async def _find(self, record: JobRecord, label: str) -> Object | None:
-        """Return the job's Workload from the cache, or else from the API server, as the watch may lag.
-
-        `label` is the job's Kueue queue label. A job without one is looked up once too: it may have lost the
-        label while no operator was running.
-        """
+        """Return the job's Workload from the cache, or else from the API server, as the watch may lag."""
         if cached := self._store.owned(WORKLOADS, record.key, record.uid):
             return next(iter(cached.values()))
         if label:
             return await self._fetch(record)
+        # A job without a label is looked up once: it may have lost the label while no operator was running.
         if record in self._unqueued or not record.memory.aggregator.attempt:
             return None
         with contextlib.suppress(Invalid, KindNotServed):
@@ -253,11 +236,7 @@ class WorkloadReconciler:
         return self._store.owned(WORKLOADS, record.key, record.uid).get(meta["name"])
 
     async def _keep_in_queue(self, record: JobRecord, existing: Object, queue: str) -> Object:
-        """Warn once that a running job stays in `queue`, although its queue label has changed.
-
-        An annotation on its Workload, `existing`, records that the event was emitted. Returns the annotated
-        Workload.
-        """
+        """Warn once that a running job stays in `queue` despite its label; return the annotated Workload."""
         if KEPT_ANNOTATION in (existing["metadata"].get("annotations") or {}):
             return existing
         existing = await self._patch(existing, {"metadata": {"annotations": {KEPT_ANNOTATION: "true"}}})
@@ -277,10 +256,7 @@ class WorkloadReconciler:
         permission: Admission,
         existing: Object | None,
     ) -> bool:
-        """Make the change to the job's Workload that `permission.update` names, such as "release".
-
-        `resource` is the job's object, and `existing` its Workload, if any. Returns whether anything changed.
-        """
+        """Make the change that `permission.update` names, and return whether anything changed."""
         now = self._clock()
         match permission.update, existing:
             case "request", _:
@@ -313,11 +289,7 @@ class WorkloadReconciler:
     async def _request(
         self, record: JobRecord, resource: Object, context: JobContext, existing: Object | None
     ) -> bool:
-        """Create or update the Workload to match the job, and return whether anything changed.
-
-        `resource` is the job's object, and `existing` its Workload, if any. An outdated Workload that has
-        reserved quota is immutable, so it is deleted instead.
-        """
+        """Create or update the Workload to match the job, and return whether anything changed."""
         requested_pod_sets = pod_sets(context)
         requested = requested_priority(resource, requested_pod_sets)
         if requested is None:
@@ -351,10 +323,7 @@ class WorkloadReconciler:
         return Priority(group, name, int((await self._read_cached(kind, name)).get("value", 0)))
 
     async def _default_priority(self) -> Priority | None:
-        """Return the cluster's `globalDefault` PriorityClass, or None if none is known.
-
-        Kueue's own integrations use it too.
-        """
+        """Return the cluster's `globalDefault` PriorityClass, as Kueue's own integrations use it."""
         now = self._clock()
         read_at, priority = self._default
         if not read_at <= now < read_at + CACHE_SECONDS:
@@ -435,10 +404,7 @@ def _without_new_pods(permission: Admission, error: ApiError) -> Grant:
 
 
 def _beyond_quota(queue: str, permission: Admission, state: JobQueueState) -> tuple[Rejection, ...]:
-    """Return a rejection if the job now requests more workers than Kueue has admitted, or else nothing.
-
-    Kueue only lets an admitted Workload shrink.
-    """
+    """Return a rejection if the job has grown, since Kueue only lets an admitted Workload shrink."""
     if permission.capacity is None or permission.capacity >= state.total:
         return ()
     message = (

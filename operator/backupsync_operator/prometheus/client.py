@@ -51,10 +51,7 @@ def server_of(settings: Settings) -> Server:
 
 
 class Reply(NamedTuple):
-    """Prometheus's response to a query, not yet parsed.
-
-    It is either a result, or the error for an invalid query (HTTP 400 or 422).
-    """
+    """Prometheus's unparsed response: a result, or the error for an invalid query (HTTP 400 or 422)."""
 
     body: bytes
     date: str
@@ -70,11 +67,9 @@ class QueryError(BackupSyncError):
         self.reason = reason
         """The CamelCase reason for the failure, which the job's condition MetricsAvailable shows."""
         self.everyone = everyone
-        """Whether the queries of all other jobs would fail now too, as in an outage. `perhaps` says if that
-        is uncertain."""
+        """Whether the queries of all other jobs would fail now too, as in an outage."""
         self.perhaps = perhaps
-        """Whether it is uncertain that other jobs' queries to Prometheus would fail too, as after a timeout
-        or while a token is being rotated."""
+        """Whether `everyone` is uncertain, as after a timeout or while a token is being rotated."""
 
 
 class PrometheusClient:
@@ -91,11 +86,7 @@ class PrometheusClient:
             await self._session.close()
 
     async def query(self, promql: str) -> Reply:
-        """Run an instant query, and return the unparsed response.
-
-        Raises QueryError for every failure except HTTP 400 and 422, whose JSON error is returned as the
-        response.
-        """
+        """Run an instant query. Raises QueryError for every failure that is not a `Reply`."""
         address = f"{self.server.url.rstrip('/')}/api/v1/query"
         # Prometheus rejects fractional durations such as 2.5s.
         timeout = f"{max(1, round(1000 * self.server.timeout_seconds))}ms"

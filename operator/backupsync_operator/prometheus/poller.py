@@ -21,11 +21,9 @@ from backupsync_operator.telemetry.metrics import OperatorMetrics
 
 MAX_CONCURRENT_QUERIES: Final = 4
 OUTAGE_THRESHOLD: Final = 3
-"""How many jobs' queries must fail in a row before an error such as a timeout counts as an outage of
-Prometheus."""
+"""How many jobs' queries must fail in a row before an error such as a timeout counts as an outage."""
 PROBE: Final = 0.8
-"""During a Prometheus outage, the time until the next query is let through, as a fraction of the polling
-interval. It is below 1, so that a single job never skips a query."""
+"""The time between probes in an outage, in polling intervals. Below 1, a single job never skips a query."""
 
 _log = logging.getLogger(__name__)
 
@@ -49,8 +47,7 @@ class SampleSource:
         self._outage: QueryError | None = None
         self._probe_at = 0.0
         self._unanswered: set[Key] = set()
-        """The jobs whose Prometheus queries have failed since any job's query last succeeded. Enough of them
-        indicate an outage."""
+        """The jobs whose queries have failed since any job's last succeeded."""
 
     async def samples(self, question: JobQuery) -> Samples:
         """Return a job's latest samples, or the reason why there are none. Raises only on cancellation."""
@@ -72,7 +69,6 @@ class SampleSource:
             raise self._outage
 
     def _means_outage(self, error: QueryError) -> bool:
-        """Whether a failed query shows that the queries of all other jobs would fail too."""
         if not error.everyone:
             return False
         return self._outage is not None or not error.perhaps or len(self._unanswered) >= OUTAGE_THRESHOLD
@@ -171,19 +167,13 @@ class PrometheusPoller:
 
 
 def later_samples(previous: Samples | None, received: Samples, stale_after: float) -> Samples:
-    """Return whichever samples were scraped later, because one Prometheus replica may lag behind another.
-
-    A lag of more than `stale_after` seconds would have been rejected as stale, so it means that the clocks
-    were set back. `received` wins in that case, and also if it reports a problem.
-    """
+    """Return whichever samples were scraped later, because one Prometheus replica may lag behind another."""
     if previous is None or received.problem:
         return received
+    # A longer lag would have been rejected as stale, so it means that the clocks were set back.
     return previous if 0 < previous.at - received.at <= stale_after else received
 
 
 def relevant_fields(samples: Samples | None) -> tuple[Any, ...] | None:
-    """Return a value that changes only when a job's Prometheus metrics call for another reconcile.
-
-    It is None if there are no samples.
-    """
+    """Return a value that changes only when a job's samples call for another reconcile."""
     return None if samples is None else samples.version

@@ -20,25 +20,20 @@ from backupsync.stragglers.samples import HEARTBEAT, METRICS, OWN_LABELS
 
 QUERIED_METRICS: Final = (HEARTBEAT, *METRICS)
 LOOK_BACK: Final = 2
-"""How far back a query for a job's metrics reaches, as a multiple of `stragglers.staleSeconds`. It exceeds 1
-so that old samples can be reported as stale rather than missing."""
+"""A query's range in `stragglers.staleSeconds`. Above 1, old samples show as stale rather than missing."""
 _MAX_SKEW_FRACTION: Final = 0.5
-"""The tolerated difference between the clocks of Prometheus and the operator, as a fraction of
-`stragglers.staleSeconds`. The age of a sample is measured across both clocks, so a skew near that limit would
-make fresh samples look stale, or stale ones fresh."""
+"""The tolerated skew between Prometheus and the operator, as a fraction of `stragglers.staleSeconds`. A
+sample's age is measured across both clocks, so more would make fresh samples look stale, or the reverse.
+"""
 ONE_SCRAPE_SECONDS: Final = 0.05
 """Tolerance for rounding in the timestamps of one scrape; consecutive scrapes are never this close."""
 DELIVERY_SECONDS: Final = 10.0
-"""How long the series of one scrape may take to arrive. Remote write sends them in several batches, each of
-which waits up to 5 s to fill."""
+"""How long one scrape's series may take to arrive: remote write sends batches that each wait up to 5 s."""
 MAX_QUOTE_LENGTH: Final = 200
 
 
 class JobQuery(NamedTuple):
-    """What to ask Prometheus for: the metrics of one job's current aggregator.
-
-    It is selected by its target labels, which only service discovery can set.
-    """
+    """Selects a job's current aggregator by its target labels, which only service discovery can set."""
 
     namespace: str
     job: str
@@ -105,10 +100,9 @@ _decoder = msgspec.json.Decoder(_Response)
 
 
 def parse_response(body: bytes, query: JobQuery, now: float, date: str = "") -> Samples:
-    """Parse the response of Prometheus to `query` into samples of the job's straggler metrics.
+    """Parse a response into samples, whose `problem` says why if none are usable.
 
-    If there are no usable samples, the result's `problem` says why. `now` (Unix seconds) and the server's
-    `date` header are used to detect clock skew.
+    `now` and the server's `date` header reveal clock skew.
     """
     try:
         response = _decoder.decode(body)
@@ -207,10 +201,7 @@ def _without_partial_scrapes(rows: list[_Row], delivered_until: float) -> list[_
 
 
 def _by_target(data: _Data | None, query: JobQuery) -> dict[frozenset[tuple[str, str]], _Scrapes]:
-    """Group the time series of a Prometheus response by the labels of their scrape target.
-
-    Raises ValueError for an unexpected series or a non-numeric value.
-    """
+    """Group series by scrape target. Raises ValueError for an unexpected series or a non-numeric value."""
     if data is None:
         raise ValueError("it contains no data")
     targets: dict[frozenset[tuple[str, str]], _Scrapes] = {}

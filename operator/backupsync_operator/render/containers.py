@@ -60,17 +60,13 @@ _STARTUP_SECONDS: Final = 600
 _INSTALLING_STARTUP_SECONDS: Final = 3600
 """How long an aggregator may take to start if it first installs requirements, which pip may have to build."""
 _UNLIMITED_SHARD_THREADS = 4
-"""The least number of threads for a parameter server shard that has no CPU limit. The worker on the same node
-is idle during an update, and the clouds' smallest GPU nodes have four CPUs."""
+"""The worker beside a shard is idle during an update, and the clouds' smallest GPU nodes have four CPUs."""
 
 
 def environment(
     context: JobContext, replica: ReplicaId, threads: dict[str, int], resources: Mapping[str, Any]
 ) -> list[dict[str, Any]]:
-    """Return the environment variables of a replica's main container, with its launch configuration.
-
-    `threads` is the number of intra-op threads for each role, and `resources` are the container's.
-    """
+    """Return the variables of a replica's main container; `threads` has each role's intra-op threads."""
     if replica.role == "worker":
         launch = _worker(context, replica, threads["worker"])
         launched = to_environment(structs.replace(launch, gpus=gpus_of(resources) or UNSET))
@@ -92,10 +88,7 @@ def environment(
 
 
 def _storage() -> dict[str, Any]:
-    """Return the environment variable that tells a container its ephemeral storage limit.
-
-    Without a limit, Kubernetes gives it the node's capacity.
-    """
+    """Return the variable with a container's ephemeral storage limit, or else the node's capacity."""
     limit = {"resource": "limits.ephemeral-storage"}
     return {"name": STORAGE_VARIABLE, "valueFrom": {"resourceFieldRef": limit}}
 
@@ -111,18 +104,14 @@ def threads_of(container: Mapping[str, Any]) -> int:
 
 
 def shard_threads(optimizer: OptimizerSpec | None, resources: Mapping[str, Any]) -> int:
-    """Return the number of optimizer threads for a parameter server shard with these container resources.
-
-    Without a CPU limit, it may get more threads than it requests CPUs. That applies only to an elementwise
-    optimizer, because with any other, each thread would need more memory.
-    """
+    """Return the number of optimizer threads for a shard with these container resources."""
+    # With any other optimizer, each thread would need more memory.
     if optimizer is not None and steps_elementwise(optimizer):
         return _elementwise_threads(resources)
     return threads_of({"resources": resources})
 
 
 def _elementwise_threads(resources: Mapping[str, Any]) -> int:
-    """Return the threads of a shard with these container resources, if its optimizer is elementwise."""
     threads = threads_of({"resources": resources})
     has_limit = "cpu" in (resources.get("limits") or {})
     return threads if has_limit else max(threads, _UNLIMITED_SHARD_THREADS)
@@ -214,10 +203,7 @@ def _optimizer_directories(context: JobContext) -> dict[str, Any]:
 
 
 def _storage_field(context: JobContext) -> str | UnsetType:
-    """Return the setting that the aggregator tells the user to raise if its volume is too small.
-
-    Returns UNSET if the operator does not provide the volume.
-    """
+    """Return the setting to raise if the volume is too small; UNSET if the operator does not provide it."""
     kind = context.aggregator_place.kind
     if kind == "Claim" and context.job.spec.checkpoint.storage is None:
         claim = names.claim_name(context.name)  # the template of an existing job cannot be edited
@@ -236,11 +222,9 @@ def _common(context: JobContext) -> dict[str, Any]:
 
 
 def _manifest(context: JobContext) -> dict[str, Any]:
-    """Return the fields that the user set or the job resolved, without templates and annotations.
-
-    An image refuses a field that it does not know, so a job must not get one merely from a newer operator.
-    """
+    """Return the fields that the user set or the job resolved, without templates and annotations."""
     job = context.job
+    # An image refuses a field that it does not know, so a job must not get one merely from a newer operator.
     manifest = job.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude=_NOT_FOR_PODS)
     spec = manifest["spec"]
     if job.spec.worker.processes is not None:  # Auto depends on the template
@@ -270,12 +254,9 @@ OUR_VOLUMES = (_KEY, _SCRATCH, _TMP, names.CHECKPOINT_VOLUME, _WARM_START, _SHM)
 
 
 def _exits_zero_on_stop(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> bool:
-    """Whether the role's process should exit with code 0 when it is stopped, as by SIGTERM.
-
-    That applies to a DDP worker, whose exit decides whether the job has succeeded. Its termination message
-    then tells a stop from success. A pod with a RuntimeClass is excluded, because a sandboxed runtime may not
-    pass that message on.
-    """
+    """Whether a stopped process exits with 0, and tells of the stop only in its termination message."""
+    # A DDP worker's exit decides whether the job has succeeded. A sandboxed runtime may not pass the message
+    # on.
     return role == "worker" and context.job.spec.is_ddp and not pod_spec.get("runtimeClassName")
 
 
@@ -286,10 +267,7 @@ def complete_container(
     pod_spec: dict[str, Any],
     variables: list[dict[str, Any]],
 ) -> dict[str, Any]:
-    """Return a pod's main container: the user's `container`, with what BackupSync needs added.
-
-    That includes the image, command, environment `variables`, ports, mounts and security context.
-    """
+    """Return a pod's main container: the user's `container`, with what BackupSync needs added."""
     image = context.images.worker if role == "worker" else context.images.aggregator
     result: dict[str, Any] = {
         "command": _command(context, role),
@@ -338,10 +316,7 @@ def _merged_environment(ours: list[dict[str, Any]], given: Iterable[dict[str, An
 
 
 def share_memory(main: dict[str, Any], pod_spec: dict[str, Any]) -> None:
-    """Mount the larger /dev/shm that the operator added to `main` in the pod's other containers too.
-
-    They would otherwise no longer share it with `main`, as they do the default one.
-    """
+    """Mount the larger /dev/shm of `main` in the other containers too, as they share the default one."""
     mount = {"name": _SHM, "mountPath": _SHM_PATH}
     if mount not in main["volumeMounts"]:
         return
@@ -352,10 +327,7 @@ def share_memory(main: dict[str, Any], pod_spec: dict[str, Any]) -> None:
 
 
 def init_containers(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the init containers that copy BackupSync or the uploaded project into a pod, if it needs any.
-
-    The main container in `pod_spec` must already be complete.
-    """
+    """Return the init containers that copy BackupSync or the project. The main container must be complete."""
     if not context.runs_program(role) or not context.job.spec.needs_init_container:
         return []
     main = next(c for c in pod_spec["containers"] if c.get("name") == role)
@@ -390,10 +362,7 @@ def volumes(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[d
 
 
 def _key_mode(context: JobContext, pod_spec: dict[str, Any]) -> int:
-    """Return the file mode for the mounted Secret with the key that authenticates the job's processes.
-
-    Without an `fsGroup`, the file belongs to root and root's group, so it must be world-readable.
-    """
+    """Return the key file's mode. Without an `fsGroup` it belongs to root, so it must be world-readable."""
     has_fs_group = context.openshift or pod_spec["securityContext"].get("fsGroup") is not None
     return 0o440 if has_fs_group else 0o444
 
@@ -404,10 +373,8 @@ def _warm_start_claim(context: JobContext) -> str | None:
 
 
 def _warm_start_volume(context: JobContext) -> str:
-    """Return the name of the aggregator's volume with the checkpoint that `checkpoint.from` names.
-
-    A template's volume for the same PVC is reused, because a pod that lists a PVC twice may never start.
-    """
+    """Return the name of the aggregator's volume with the checkpoint that `checkpoint.from` names."""
+    # The template's volume is reused, because a pod that lists a PVC twice may never start.
     for volume in pod_spec_of(context.job, "aggregator").get("volumes") or ():
         is_same_claim = value_at(volume, "persistentVolumeClaim", "claimName") == _warm_start_claim(context)
         if is_same_claim and volume.get("name") not in OUR_VOLUMES:
@@ -433,18 +400,12 @@ def _mounts(context: JobContext, role: Role, given: list[dict[str, Any]]) -> lis
 
 
 def _has_shared_memory(mounts: list[dict[str, Any]], pod_spec: dict[str, Any]) -> bool:
-    """Whether these mounts, or `hostIPC`, already replace the container's default /dev/shm.
-
-    Its 64 MiB suit neither DataLoaders nor NCCL.
-    """
+    """Whether the default /dev/shm, whose 64 MiB suit neither DataLoaders nor NCCL, is already replaced."""
     return bool(pod_spec.get("hostIPC")) or any(_path(mount) in (_SHM_PATH, "/dev") for mount in mounts)
 
 
 def _holds_program(mount: dict[str, Any]) -> bool:
-    """Whether a volume mount is at or below the directory of the user's program.
-
-    That directory then becomes the container's default working directory, in place of the image's.
-    """
+    """Whether a volume mount is at or below the directory of the user's program."""
     return f"{_path(mount)}/".startswith(f"{names.PROGRAM_DIRECTORY}/")
 
 

@@ -36,8 +36,8 @@ _NOT_COPIED = (
     DEFAULT_LABEL_PREFIX,
     PAUSE_ANNOTATION,
 )
-"""Prefixes of labels and annotations that pods must not inherit, such as a queue label that would gate each
-pod, Argo CD's tracking, or a copy of the whole manifest.
+"""Prefixes of the labels and annotations that pods must not inherit, such as a queue label that would gate
+each pod, Argo CD's tracking, or a copy of the whole manifest.
 """
 
 
@@ -50,8 +50,7 @@ class Images:
     shard: str = ""
     """The image that the shards' template names; empty if they run the aggregator's."""
     installer: str = ""
-    """The image of the init containers that copy BackupSync or the uploaded project into a pod; empty if the
-    job needs none."""
+    """The image of the init containers that copy BackupSync or the project; empty if the job needs none."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,8 +69,7 @@ class JobContext:
     scrapers: tuple[dict[str, Any], ...] = ()
     log_format: str = "json"
     status: JobStatus = field(default_factory=JobStatus)
-    """What the operator remembers about the job from one reconcile to the next. It includes the worker list
-    and settings with which an aggregator is launched."""
+    """The job's `memory`."""
     placements: Mapping[str, Placement] = field(default_factory=dict)
     leaving: Mapping[str, Taints] = field(default_factory=dict)
     """By name, the taints of each node that is about to be removed, as by a drain or a spot interruption."""
@@ -94,10 +92,9 @@ class JobContext:
 
     @property
     def run_uid(self) -> str:
-        """The uid under which the job's pods write their files, usually the job's own.
+        """The uid under which the job's pods write their files.
 
-        A job that was restored from a backup uses the original job's uid. Except in a DDP job,
-        `checkpoint.resumeFrom` takes precedence over both.
+        That is `checkpoint.resumeFrom` except in a DDP job, else a restored job's original uid, else its own.
         """
         return training_uid(self.job, self.status.origin or self.uid)
 
@@ -114,10 +111,7 @@ class JobContext:
 
     @property
     def shards(self) -> int:
-        """The number of shard pods.
-
-        A running job keeps its shards even if its spec no longer asks for them.
-        """
+        """The number of shard pods. A running job keeps its shards even if its spec has none."""
         running = {shard.index for shard in self.status.shards}
         return len(running) or self.job.spec.aggregation.shard_replicas
 
@@ -128,18 +122,12 @@ class JobContext:
 
     @property
     def aggregator_place(self) -> CheckpointLocation:
-        """Where the aggregator writes its files, such as the trace.
-
-        That is the checkpoint location, except in a DDP job, whose script writes the checkpoints.
-        """
+        """Where the aggregator writes its files, such as the trace. It differs from `place` in a DDP job."""
         return aggregator_location(self.job, self.run_uid)
 
     @property
     def beginning(self) -> WarmStart | None:
-        """The source of the job's starting weights (`checkpoint.from`), or None if it has none.
-
-        It is also None once the job has started, because the source may be gone by then.
-        """
+        """The source in `checkpoint.from`; None once the job has started, because it may be gone by then."""
         return None if self.status.begun else warm_start_of(self.job)
 
     def runs_program(self, role: Role) -> bool:
@@ -151,10 +139,7 @@ class JobContext:
         return writes_checkpoints(self.job, role)
 
     def owner(self, *, blocks_deletion: bool = False) -> dict[str, Any]:
-        """Return the `ownerReferences` entry that makes the job the owner of an object.
-
-        With `blocks_deletion`, a foreground deletion of the job waits until that object is gone.
-        """
+        """Return the `ownerReferences` entry that makes the job the owner of an object."""
         return {
             "apiVersion": API_VERSION,
             "kind": KIND,
@@ -172,11 +157,7 @@ class JobContext:
         owned: bool = True,
         blocks_deletion: bool = False,
     ) -> dict[str, Any]:
-        """Return the `metadata` of one of the job's objects: its name, namespace, labels and owner.
-
-        `labels` are added to those that identify the job. If `owned`, the object is deleted with the job, and
-        `blocks_deletion` makes a foreground deletion of the job wait for it.
-        """
+        """Return the `metadata` of one of the job's objects, with `labels` added to the job's own."""
         result: dict[str, Any] = {
             "name": name,
             "namespace": self.namespace,
@@ -200,11 +181,7 @@ class JobContext:
 
 
 def unknown_metadata(metadata: dict[str, Any]) -> dict[str, Any]:
-    """Return the entries of a pod or PVC template's `metadata` that are not fields of ObjectMeta.
-
-    They are copied to the rendered object, so that the API server's dry run rejects a typo such as
-    `anotations`.
-    """
+    """Return a template's entries that ObjectMeta lacks, so that the dry run can reject such a typo."""
     return {key: value for key, value in metadata.items() if key not in fields_of("ObjectMeta")}
 
 

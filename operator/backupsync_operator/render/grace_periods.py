@@ -8,30 +8,21 @@ from backupsync.lifecycle.types import Role
 from backupsync_operator.render.context import JobContext
 
 _GRACE_SECONDS = {"worker": 30, "aggregator": 60, "shard": 60}
-"""The default termination grace period of each role's pods. In it, an aggregator saves a checkpoint, and a
-parameter server shard hands over its part of the parameters and optimizer state, so that it is not lost."""
+"""In this time an aggregator saves a checkpoint, and a shard hands over its part."""
 _FIELD = "terminationGracePeriodSeconds"
 _KUBERNETES_GRACE_SECONDS = 30
-"""Kubernetes' default termination grace period, which a pod gets if its template sets
-`terminationGracePeriodSeconds` to null."""
+"""What a pod gets if its template sets the field to null."""
 
 
 def default_grace_seconds(context: JobContext, role: Role) -> int:
-    """Return the default `terminationGracePeriodSeconds` for a role's pods.
-
-    Parameter server shards, and DDP workers, whose script may save a checkpoint when it is terminated, get at
-    least the job's `runPolicy.suspendGraceSeconds`.
-    """
+    """Return the default `terminationGracePeriodSeconds` for a role's pods."""
     needed = math.ceil(context.job.spec.run_policy.suspend_grace_seconds)
     saves = role == "shard" or (role == "worker" and context.job.spec.is_ddp)
     return max(_GRACE_SECONDS[role], needed if saves else 0)
 
 
 def pod_grace_periods(context: JobContext) -> PodGracePeriods:
-    """Return the termination grace periods of the pods of the aggregator and the parameter server shards.
-
-    The aggregator compares them with the time that a checkpoint takes.
-    """
+    """Return the grace periods that the aggregator compares with the time that a checkpoint takes."""
     return PodGracePeriods(
         aggregator=_grace_seconds(context, "aggregator"),
         shard=_grace_seconds(context, "shard") if context.shards else None,

@@ -31,17 +31,13 @@ def resources_without_devices(container: dict[str, Any]) -> dict[str, Any]:
 
 
 def init_container(context: JobContext, main: dict[str, Any], security: dict[str, Any]) -> dict[str, Any]:
-    """Return the init container that copies BackupSync's wheels and installer script into a pod.
-
-    `security` is its securityContext. It has the CPU, memory and ephemeral storage of `main`, the pod's main
-    container, but no GPUs. A ResourceQuota then accepts it, and neither the pod's requests nor its QoS class
-    change.
-    """
+    """Return the init container that copies BackupSync's wheels and installer script into a pod."""
     return {
         "name": CONTAINER,
         "image": context.images.installer,
         "imagePullPolicy": context.pull_policy,
         "command": ["python3", "-c", _COPY, _SOURCE, names.INSTALLER_DIRECTORY],
+        # With these, a ResourceQuota accepts it, and neither the pod's requests nor its QoS class change.
         "resources": resources_without_devices(main),
         "securityContext": security,
         "volumeMounts": [m for m in main["volumeMounts"] if m["mountPath"] == names.SCRATCH_DIRECTORY],

@@ -15,10 +15,7 @@ from backupsync.spec import BackupSyncJob
 
 
 class JobKind:
-    """The rules for building the pods, Services and disruption budgets of a parameter server job.
-
-    In such a job, the aggregator holds the training state. A subclass overrides what differs for a DDP job.
-    """
+    """The rules for a parameter server job. A subclass overrides what differs for a DDP job."""
 
     extra_services: tuple[Role, ...] = ()
     worker_ports: ClassVar[dict[str, int]] = {"metrics": names.METRICS_PORT}
@@ -29,32 +26,23 @@ class JobKind:
         self._place = place
 
     def worker_annotations(self, status: JobStatus) -> dict[str, str]:  # noqa: ARG002
-        """Return the default annotations of worker pods for this kind of job.
-
-        The Helm chart's values, the job's annotations and its pod template override them.
-        """
+        """Return the workers' default annotations, which the chart, the job and its template override."""
         return {}
 
     def complete_launch(self, launch: WorkerLaunch, status: JobStatus, uid: str) -> WorkerLaunch:  # noqa: ARG002
-        """Return a worker's launch configuration with the settings that this kind of job adds.
-
-        `uid` is the job's own, also if it continues an earlier job.
-        """
+        """Add this kind's settings to `launch`. `uid` is the job's own, even if it resumes another."""
         return launch
 
     def complete_worker(self, replica: ReplicaId, spec: dict[str, Any]) -> None:
         """Add the settings that this kind of job needs to a worker's pod `spec`. The base class adds none."""
 
     def min_available(self, role: Role, *, training: bool) -> int:
-        """Return `minAvailable` for the PodDisruptionBudget of `role`; 0 if a drain may evict all its pods.
-
-        A job with backup workers keeps as many workers as an update needs, and one without any protects none.
-        While the job is `training`, the aggregator blocks a drain if the checkpoints would be lost with it,
-        as the drain would end the job. An evicted shard passes on its state during its grace period.
-        """
+        """Return `minAvailable` for the budget of `role`; 0 if a drain may evict all its pods."""
         aggregation = self._job.spec.aggregation
         if role == "worker":
             return aggregation.workers if aggregation.backup_workers else 0
+        # A drain would end a job whose checkpoints are lost with its aggregator. An evicted shard passes on
+        # its state during its grace period.
         return int(training and role == "aggregator" and not self._place.durable)
 
 
@@ -63,10 +51,7 @@ class _DdpJob(JobKind):
     worker_ports = JobKind.worker_ports | {"rendezvous": names.RENDEZVOUS_PORT}
 
     def worker_annotations(self, status: JobStatus) -> dict[str, str]:
-        """Return Karpenter's do-not-disrupt annotation for workers, unless the script saves on SIGTERM.
-
-        Evicting one worker of a DDP job restarts all of them.
-        """
+        """Protect the workers unless the script saves on SIGTERM, since evicting one restarts all."""
         return {} if saves_on_sigterm(self._job.spec, status) else {"karpenter.sh/do-not-disrupt": "true"}
 
     def complete_launch(self, launch: WorkerLaunch, status: JobStatus, uid: str) -> WorkerLaunch:
@@ -82,10 +67,7 @@ class _DdpJob(JobKind):
         return with_supervision(launch, self._job.spec, status, copies)
 
     def complete_worker(self, replica: ReplicaId, spec: dict[str, Any]) -> None:
-        """Give a DDP worker's pod a DNS name under the workers' Service, and adjust its checkpoint volume.
-
-        If the PVC cannot be shared, only worker 0 mounts it, and the others get an emptyDir.
-        """
+        """Give the pod a DNS name, and an emptyDir in place of a PVC that only worker 0 can mount."""
         spec["hostname"] = names.pod_name(self._job.metadata.name, replica)
         spec["subdomain"] = names.service_name(self._job.metadata.name, "worker")
         if replica.rank and not can_share(self._job, self._place, "worker"):
@@ -93,19 +75,13 @@ class _DdpJob(JobKind):
             spec["volumes"] = [own if v.get("name") == own["name"] else v for v in spec["volumes"]]
 
     def min_available(self, role: Role, *, training: bool) -> int:  # noqa: ARG002
-        """Return `minAvailable` for the PodDisruptionBudget of `role` in a DDP job.
-
-        It protects all workers if the script cannot resume from a checkpoint. In every other case it is 0.
-        """
+        """Protect all workers if the script cannot resume from a checkpoint."""
         spec = self._job.spec
         return spec.aggregation.total if role == "worker" and not spec.program.resumes else 0
 
 
 def job_kind(job: BackupSyncJob, namespace: str, place: CheckpointLocation) -> JobKind:
-    """Return the rules for building the pods and Services of `job`, which depend on its kind.
-
-    `place` is where the job's checkpoints are stored.
-    """
+    """Return the rules for the kind of `job`, whose checkpoints are stored at `place`."""
     if job.spec.is_ddp:
         return _DdpJob(job, namespace, place)
     return JobKind(job, namespace, place)

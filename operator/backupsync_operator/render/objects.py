@@ -9,29 +9,19 @@ from backupsync_operator.render.context import JobContext, unknown_metadata
 
 
 def services(context: JobContext, epoch: int) -> list[dict[str, Any]]:
-    """Return the job's Services; `epoch` numbers its current aggregator, and rises with each replacement.
-
-    Parameter server shards are reached by pod address, so their Service exists only for a service mesh.
-    """
+    """Return the job's Services."""
+    # Shards are reached by pod address, so their Service exists only for a service mesh.
     of_shards = [_service(context, "shard", context.selector("shard"))] if context.shards else []
     others = (_service(context, role, context.selector(role)) for role in context.kind.extra_services)
     return [service(context, epoch), *of_shards, *others]
 
 
 def service(context: JobContext, epoch: int) -> dict[str, Any]:
-    """Return the headless Service through which the aggregator is reached, even before it is ready.
-
-    It selects the aggregator pod whose number is `epoch`, which rises with each replacement.
-    """
+    """Return the headless Service that reaches the aggregator of `epoch`, even before it is ready."""
     return _service(context, "aggregator", service_selector(context, epoch))
 
 
 def _service(context: JobContext, role: Role, selector: dict[str, str]) -> dict[str, Any]:
-    """Return a role's headless Service.
-
-    All ports are declared as plain TCP, so that Istio matches connections by pod address and applies mutual
-    TLS. It would match HTTP by the Host header, in which the operator sends an IP address.
-    """
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -42,6 +32,8 @@ def _service(context: JobContext, role: Role, selector: dict[str, str]) -> dict[
             "clusterIP": "None",
             "publishNotReadyAddresses": True,
             "selector": selector,
+            # With plain TCP, Istio matches connections by pod address and applies mutual TLS. It would match
+            # HTTP by the Host header, in which the operator sends an IP address.
             "ports": [
                 {"name": name, "port": port, "targetPort": name, "protocol": "TCP", "appProtocol": "tcp"}
                 for name, port in ports_of(context, role).items()
@@ -51,11 +43,7 @@ def _service(context: JobContext, role: Role, selector: dict[str, str]) -> dict[
 
 
 def service_selector(context: JobContext, epoch: int) -> dict[str, str]:
-    """Return the Service selector for one aggregator pod, the one whose number is `epoch`.
-
-    Each replacement of the aggregator raises that number. The selector is the only part of the Service that
-    changes then.
-    """
+    """Return the selector of the aggregator of `epoch`. A replacement changes only this in the Service."""
     return context.selector("aggregator") | {names.ATTEMPT_LABEL: str(epoch)}
 
 
@@ -87,11 +75,7 @@ def secret(context: JobContext, key_hex: str) -> dict[str, Any]:
 
 
 def claim(context: JobContext) -> dict[str, Any] | None:
-    """Return the claim for the checkpoint volume, or None if the job has none.
-
-    Unless `retention` is Delete, it has no owner and no Argo CD tracking labels, so that the model survives
-    the job's deletion.
-    """
+    """Return the claim for the checkpoint volume, or None if the job has none."""
     template = context.job.spec.claim_template
     if template is None or context.place.kind != "Claim":
         return None
@@ -99,6 +83,7 @@ def claim(context: JobContext) -> dict[str, Any] | None:
     given = template.get("metadata") or {}
     metadata = context.metadata(names.claim_name(context.name), owned=owned)
     metadata["labels"] = {**(given.get("labels") or {}), **metadata["labels"]}
+    # Without Argo CD's tracking labels too, the model survives the job's deletion.
     if not owned:
         metadata["labels"] = {k: v for k, v in metadata["labels"].items() if k not in names.TRACKING_LABELS}
     spec = {"accessModes": ["ReadWriteOnce"], **(template.get("spec") or {})}
@@ -141,15 +126,11 @@ def budget(context: JobContext, role: Role = "worker") -> dict[str, Any] | None:
 
 
 def _shards_to_keep(context: JobContext) -> int:
-    """Return `minAvailable` for the PodDisruptionBudget of the parameter server's shards.
-
-    It is 0 if the shards have no mirrors (second copies). Otherwise, a drain may evict one shard, and the
-    next only once every portion of the model has two copies again. A fixed number would not do, because a new
-    pod counts as available before it has received its state.
-    """
+    """Return the shards' `minAvailable`: a drain may evict one only while every part has a mirror."""
     status = context.status
     if not (context.job.spec.has_mirrors and status.parts and status.progress):
         return 0
+    # A fixed number would not do, because a new pod counts as available before it has received its state.
     mirrored = all(part.mirror is not None for part in status.parts)
     settled = all(shard.state == "Live" for shard in status.progress.shards)
     return context.shards - 1 if mirrored and settled else len(status.shards)

@@ -17,16 +17,13 @@ from backupsync_operator.render.scheduling import avoid_pods
 
 Object = dict[str, Any]
 SPARE_SECONDS: Final = 3600
-"""How much longer a placeholder pod, which reserves room on a node for a pod that is moving there, sleeps
-than that move can take. It then exits, in case no operator deletes it."""
+"""How much longer a placeholder sleeps than the move can take. It then exits, in case nobody deletes it."""
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _LOCAL_VOLUMES: Final = ("configMap", "downwardAPI", "emptyDir", "image", "projected", "secret")
-"""The kinds of volume that every node can provide. They do not affect scheduling, so a placeholder pod, which
-only reserves room, leaves them out."""
+"""The volumes that every node can provide. They do not affect scheduling, so a placeholder omits them."""
 _REPLICA_LABELS: Final = (names.ROLE_LABEL, names.RANK_LABEL, names.ATTEMPT_LABEL)
 _CONTAINER_ANNOTATIONS: Final = ("container.apparmor.", "kubectl.kubernetes.io/", "prometheus.io/")
-"""Prefixes of the annotations that a placeholder pod does not copy from the pod that it reserves room for,
-because they refer to that pod's containers or ports."""
+"""Prefixes of the annotations that refer to the aggregator's containers or ports, and are not copied."""
 
 
 def placeholder_pod(context: JobContext, relocation: Relocation) -> Object:
@@ -45,10 +42,7 @@ def placeholder_pod(context: JobContext, relocation: Relocation) -> Object:
 
 
 def _metadata(context: JobContext, number: int, given: Object) -> Object:
-    """Return a placeholder pod's metadata, given that of the pod for which it reserves room.
-
-    The user's labels and annotations are kept, because admission policies and affinities may depend on them.
-    """
+    """Keep the user's labels and annotations, on which admission policies and affinities may depend."""
     labels = {key: value for key, value in given["labels"].items() if key not in _REPLICA_LABELS}
     labels |= {"app.kubernetes.io/component": "placeholder", names.PLACEHOLDER_LABEL: "aggregator"}
     metadata = context.metadata(names.placeholder_name(context.name, number), labels)
@@ -58,10 +52,7 @@ def _metadata(context: JobContext, number: int, given: Object) -> Object:
 
 
 def _replace_containers(context: JobContext, spec: Object) -> None:
-    """Replace each container in a placeholder pod's `spec` with one that only sleeps.
-
-    Each keeps its resources, so that quotas and LimitRanges treat the pod like the one that it stands in for.
-    """
+    """Make each container sleep, but keep its resources so that quotas and LimitRanges treat it alike."""
     main = next(container for container in spec["containers"] if container.get("name") == "aggregator")
     others = [container for container in spec["containers"] if container is not main]
     init_containers = spec.get("initContainers") or []
@@ -103,21 +94,15 @@ def _replace_containers(context: JobContext, spec: Object) -> None:
 
 
 def _host_ports(container: Object, spec: Object) -> list[Object]:
-    """Return the ports that a container of the pod `spec` takes on its node.
-
-    Their names are removed, so that Prometheus does not scrape the idle pod that gets these ports.
-    """
+    """Return the ports that a container takes on its node, unnamed so that Prometheus ignores them."""
     taken = (port for port in container.get("ports") or () if spec.get("hostNetwork") or port.get("hostPort"))
     return [{key: value for key, value in port.items() if key != "name"} for port in taken]
 
 
 def _implied_anti_affinity(context: JobContext, replica: Object) -> Iterator[Object]:
-    """Yield the anti-affinity terms that keep a placeholder pod off nodes that `replica` could not use.
+    """Yield the anti-affinity terms that keep a placeholder off the nodes that `replica` could not use.
 
-    `replica` is the pod for which the placeholder reserves room. The job's own constraints select it by
-    labels that the placeholder lacks, so they must be restated. A required topology spread constraint counts
-    as an anti-affinity: the scheduler would still count the pod that is leaving, so only a topology domain
-    without such pods is certain to admit its replacement.
+    The job's own constraints select `replica` by labels that the placeholder lacks, so they must be restated.
     """
     labels = replica["metadata"]["labels"]
     roles: tuple[Role, ...] = ("shard", "worker") if context.shards else ("worker",)
@@ -127,6 +112,8 @@ def _implied_anti_affinity(context: JobContext, replica: Object) -> Iterator[Obj
             if _selects(term.get("labelSelector"), labels):
                 selector = {"matchLabels": context.selector(other)}
                 yield {"labelSelector": selector, "topologyKey": term["topologyKey"]}
+    # The scheduler would still count the pod that is leaving, so only a topology domain without such pods is
+    # certain to admit its replacement.
     for spread in replica["spec"].get("topologySpreadConstraints") or ():
         is_required = spread.get("whenUnsatisfiable") == "DoNotSchedule"
         if is_required and _selects(spread.get("labelSelector"), labels):

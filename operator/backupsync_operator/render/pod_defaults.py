@@ -25,10 +25,7 @@ class Resources(_CamelCaseModel):
 
 
 class PodDefaults(_CamelCaseModel):
-    """The operator-wide defaults for fields that a job's pod templates do not set.
-
-    `resources` applies to the main container.
-    """
+    """The defaults for one role's pods. `resources` applies to the main container."""
 
     labels: dict[str, str] = {}
     annotations: dict[str, str] = {}
@@ -39,23 +36,18 @@ class PodDefaults(_CamelCaseModel):
     tolerations: tuple[dict[str, Any], ...] = ()
     image_pull_secrets: tuple[dict[str, str], ...] = ()
     topology_spread_constraints: tuple[dict[str, Any], ...] = ()
-    """The default spread constraints. A missing `labelSelector` defaults to the pods of the same job and
-    role."""
+    """A missing `labelSelector` defaults to the pods of the same job and role."""
     resources: Resources = Resources()
 
 
 def apply_defaults(
     spec: dict[str, Any], defaults: PodDefaults, peers: Mapping[str, str], *, spreads: bool = True
 ) -> None:
-    """Add the default priority class, scheduling fields and pull secrets that a pod's `spec` lacks.
-
-    `peers` are the labels of the job's pods of this role, which a spread constraint selects by default. A pod
-    with an affinity gets no default spread constraints, because the scheduler would give them as much weight
-    as the affinity. Nor does one for which `spreads` is false.
-    """
+    """Add the defaults that a pod's `spec` lacks. `peers` are the labels of the job's pods of this role."""
     for field in _UNMERGED_FIELDS:
         if value := getattr(defaults, field):
             spec.setdefault(to_camel(field), copy.deepcopy(value))
+    # The scheduler would give the default spread as much weight as the pod's own affinity.
     if spreads and defaults.topology_spread_constraints and not spec.get("affinity"):
         selector = {"labelSelector": {"matchLabels": dict(peers)}}
         spread = [{**selector, **constraint} for constraint in defaults.topology_spread_constraints]
@@ -63,10 +55,7 @@ def apply_defaults(
 
 
 def apply_runtime_class(spec: dict[str, Any], defaults: PodDefaults, *, has_gpus: bool) -> None:
-    """Give the `spec` of a pod with GPUs the default RuntimeClass, unless its template names one.
-
-    An empty name in the template means that the pod gets none.
-    """
+    """Give a pod with GPUs the default RuntimeClass, unless its template names one or sets an empty name."""
     if has_gpus:
         spec.setdefault("runtimeClassName", defaults.gpu_runtime_class_name)
     if not spec.get("runtimeClassName"):
@@ -74,11 +63,9 @@ def apply_runtime_class(spec: dict[str, Any], defaults: PodDefaults, *, has_gpus
 
 
 def resources_with_defaults(given: Mapping[str, Any] | None, defaults: PodDefaults) -> dict[str, Any]:
-    """Return a container's `given` requests and limits, completed from the operator-wide pod defaults.
-
-    A resource with only a limit or only a request gets no default, which might contradict the given value.
-    """
+    """Return a container's `given` requests and limits, completed from the defaults."""
     merged = dict(given or {})
+    # A resource with only a limit or only a request gets no default, which might contradict the given value.
     given_names = {*(merged.get("requests") or ()), *(merged.get("limits") or ())}
     for kind, default_amounts in defaults.resources.model_dump().items():
         if added := {name: amount for name, amount in default_amounts.items() if name not in given_names}:

@@ -53,8 +53,7 @@ class _Avoidance(NamedTuple):
     suspected: tuple[str, ...] = ()
     """The nodes that the job suspects of being slow or faulty, which its new pod should avoid if it can."""
     left: tuple[str, ...] = ()
-    """The nodes from which the new pod's predecessors are being moved away, and which it must therefore not
-    use."""
+    """The nodes from which the pod's predecessors are being moved away, and which it must not use."""
     ranks: tuple[int, ...] = ()
     """The ranks of the old pods that the new pod replaces, and that keep running while it starts."""
 
@@ -117,10 +116,7 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
 
 
 def spreads_gpu_workers(context: JobContext) -> bool:
-    """Whether the workers have GPUs, and the operator's default topology spread prefers separate nodes.
-
-    False if the worker template has its own affinity or spread constraints.
-    """
+    """Whether the workers have GPUs, and the operator's default topology spread prefers separate nodes."""
     given = pod_spec_of(context.job, "worker")
     if given.get("affinity") or "topologySpreadConstraints" in given:
         return False
@@ -144,12 +140,7 @@ def leave_nodes(
     left: Sequence[str],
     ranks: Collection[int] | None = None,
 ) -> None:
-    """Add affinities to a new pod's `spec` that keep it off `left`, the nodes its predecessors leave.
-
-    The predecessors are the pods of `role` on those nodes, or only those of `ranks` if given. Karpenter adds
-    no node for a pod whose requirements name a node, so the pod gets an anti-affinity to its predecessors
-    instead. If they are gone, it only prefers other nodes, because the job is waiting for it.
-    """
+    """Keep a new pod off the nodes `left`, which its predecessors (of `role`, and of any `ranks`) leave."""
     nodes = [node for node in left if not _is_excluded_by_taint(context, spec, node)]
     if not nodes:
         return
@@ -158,6 +149,8 @@ def leave_nodes(
         for replica, node in context.pod_nodes.items()
         if replica.role == role and node in nodes and (ranks is None or replica.rank in ranks)
     }
+    # Karpenter adds no node for a pod whose requirements name a node, so the pod avoids its predecessors
+    # instead. If they are gone, it only prefers other nodes, because the job is waiting for it.
     if predecessors:
         spec["affinity"] = avoid_pods(spec.get("affinity"), _terms_for(context, role, predecessors))
     if vacated := [node for node in nodes if node not in predecessors.values()]:
@@ -169,10 +162,7 @@ def _is_excluded_by_taint(context: JobContext, spec: dict[str, Any], node: str) 
 
 
 def _terms_for(context: JobContext, role: Role, replicas: Collection[ReplicaId]) -> Iterator[dict[str, Any]]:
-    """Yield per-node pod affinity terms that select exactly these replicas' pods, not their replacements.
-
-    As an anti-affinity, a broader term would also keep the job's later pods away.
-    """
+    """Yield terms that select exactly these pods. A broader anti-affinity would keep later pods away too."""
     for attempt in sorted({replica.attempt for replica in replicas}):
         ranks = sorted(str(replica.rank) for replica in replicas if replica.attempt == attempt)
         selector = {
@@ -183,11 +173,7 @@ def _terms_for(context: JobContext, role: Role, replicas: Collection[ReplicaId])
 
 
 def _avoid_shards_on(context: JobContext, spec: dict[str, Any], nodes: Collection[str]) -> None:
-    """Add an anti-affinity to a worker's `spec` for the job's shards on `nodes`, which it should avoid.
-
-    Shards prefer to run beside workers, and the scheduler applies that affinity to the worker too. It would
-    count as much as the worker's preference for other nodes, and could draw it back.
-    """
+    """Make a worker avoid the shards on `nodes`, whose affinity to workers would draw it back there."""
     there = [other for other, node in context.pod_nodes.items() if other.role == "shard" and node in nodes]
     with suppress(AttributeError, TypeError):  # the API server explains a malformed field better
         for term in _terms_for(context, "shard", there):
@@ -196,19 +182,14 @@ def _avoid_shards_on(context: JobContext, spec: dict[str, Any], nodes: Collectio
 
 
 def _avoid_vacated_nodes(context: JobContext, spec: dict[str, Any], role: Role, nodes: Sequence[str]) -> None:
-    """Make a pod prefer any nodes to `nodes`, which its predecessors have left.
-
-    This overrides the affinities and the default spread that brought them there.
-    """
+    """Make a pod avoid `nodes`, despite the affinities and spread that brought its predecessors there."""
     spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, overrides=True)
     _weaken_default_spread(context, role, spec)
 
 
 def _pod_security(context: JobContext, role: Role, given: dict[str, Any]) -> dict[str, Any]:
-    """Return a pod's security context: the `given` one, with the operator's defaults added.
-
-    An aggregator that writes to the volume on which a DDP job's script saves runs as the workers' user.
-    """
+    """Return a pod's security context: the `given` one, with the operator's defaults added."""
+    # An aggregator that writes to the volume on which a DDP job's script saves runs as the workers' user.
     shares = role == "aggregator" and context.job.spec.is_ddp and context.writes_checkpoints(role)
     user = user_of(context.job, "worker") if shares else {}
     security = pod_security(user | given, openshift=context.openshift)
@@ -247,23 +228,16 @@ def _keep_init_logs(containers: list[dict[str, Any]]) -> None:
 
 
 def _avoid_terminating_nodes(context: JobContext, spec: dict[str, Any]) -> None:
-    """Make a pod prefer other nodes to those that are about to be removed, if it tolerates their taints.
-
-    A required affinity would still apply after a node's termination notice has ended, and Karpenter may not
-    provision nodes for pods whose requirements name nodes.
-    """
+    """Make a pod prefer other nodes to those that are about to be removed, if it tolerates their taints."""
     if nodes := tolerated_nodes(spec.get("tolerations"), context.leaving):
+        # A requirement would outlast the termination notice, and Karpenter may provision no node for it.
         spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes)
 
 
 def _avoid_suspected_nodes(
     context: JobContext, role: Role, planned: _Avoidance, spec: dict[str, Any]
 ) -> None:
-    """Make a pod avoid, if it can, the nodes that any job has found slow.
-
-    This outweighs the default topology spread, which might otherwise choose such a node. The nodes in
-    `planned` are left out, because the caller adds affinities against those separately.
-    """
+    """Make a pod avoid, if it can, the nodes that any job has found slow. The caller handles `planned`."""
     if nodes := [node for node in context.suspected if node not in (*planned.left, *planned.suspected)]:
         spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes)
         _weaken_default_spread(context, role, spec)
@@ -303,12 +277,10 @@ def _threads(context: JobContext, role: Role) -> int:
 
 
 def _resources(context: JobContext, role: Role) -> dict[str, Any]:
-    """Return the resources of a role's main container, merged with the operator's defaults.
-
-    A template with pod-level resources gets no defaults, because they might conflict.
-    """
+    """Return the resources of a role's main container, merged with the operator's defaults."""
     given = container_of(context.job, role).get("resources")
     pod_wide = pod_spec_of(context.job, role).get("resources")
+    # The defaults might conflict with pod-level resources.
     resources = dict(given or {}) if pod_wide else resources_with_defaults(given, context.defaults[role])
     mebibytes = context.status.default_shards.mebibytes
     if role == "shard" and mebibytes and requests_estimated_memory(context.job):

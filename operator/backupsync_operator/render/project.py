@@ -32,10 +32,7 @@ def runs_upload(context: JobContext) -> bool:
 
 
 def archive_file(context: JobContext) -> str | None:
-    """Return the path of the uploaded project archive in the aggregator's pod.
-
-    Returns None if the job has no archive, or it is in a ConfigMap and not on a volume.
-    """
+    """Return the archive's path in the aggregator's pod; None if there is none, or it is in a ConfigMap."""
     archive = context.job.spec.program.archive
     if archive is None or archive.config_map:
         return None
@@ -43,18 +40,12 @@ def archive_file(context: JobContext) -> str | None:
 
 
 def _archive_volume(context: JobContext) -> str:
-    """Return the mount path of the volume that stores the uploaded project archive.
-
-    That is the checkpoint PVC if there is one, because two PVCs of one pod might be bound in different zones.
-    """
+    """Return the archive's mount path: on the checkpoint PVC if any, as two PVCs might be in two zones."""
     return names.CHECKPOINT_DIRECTORY if context.aggregator_place.kind == "Claim" else names.ARCHIVE_DIRECTORY
 
 
 def archive_claim(context: JobContext) -> Object | None:
-    """Return a PVC for the uploaded project archive, or None if none is needed.
-
-    It is needed if the archive is stored on a volume, and the aggregator has no checkpoint PVC.
-    """
+    """Return a PVC for the archive, if that needs a volume and the aggregator has no checkpoint PVC."""
     if archive_file(context) is None or _archive_volume(context) != names.ARCHIVE_DIRECTORY:
         return None
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": _CLAIM_SIZE}}}
@@ -65,11 +56,7 @@ def archive_claim(context: JobContext) -> Object | None:
 
 
 def add_volumes(context: JobContext, role: Role, spec: Object, main: Object) -> None:
-    """Add the volumes for the program's files to a pod's `spec`, and mount them in its `main` container.
-
-    The files come from an uploaded project archive or from `program.configMap`. The aggregator also gets
-    the archive's own PVC, if there is one.
-    """
+    """Add the volumes for the program's files to a pod's `spec`, and mount them in its `main` container."""
     archive = context.job.spec.program.archive
     config_map = context.job.spec.program.config_map
     volumes: list[Object]
@@ -101,11 +88,7 @@ def _add(spec: Object, main: Object, volumes: list[Object], mount: Object) -> No
 
 
 def init_containers(context: JobContext, role: Role, main: Object, installer: Object) -> list[Object]:
-    """Return the init container that unpacks the uploaded project, as a list; empty without an archive.
-
-    It takes its image, resources and security context from the init container `installer`. If it must fetch
-    the archive from the aggregator, it mounts the job's key as the pod's `main` container does.
-    """
+    """Return the init container that unpacks the archive, if there is one. It is based on `installer`."""
     archive = context.job.spec.program.archive
     if archive is None:
         return []
@@ -128,10 +111,10 @@ def init_containers(context: JobContext, role: Role, main: Object, installer: Ob
 
 
 def upload_pod(context: JobContext, aggregator: Object) -> Object:
-    """Return the pod that receives a job's uploaded project archive, given the aggregator's pod.
+    """Return the pod that receives the archive.
 
-    It has that pod's user, placement and claims, so its volume is bound where the aggregator can use it.
-    It also has that pod's annotations, which keep autoscalers from evicting it.
+    It has the `aggregator` pod's user, placement and claims, so its volume is bound where the aggregator can
+    use it. It also has that pod's annotations, which keep autoscalers from evicting it.
     """
     main = next(
         candidate for candidate in aggregator["spec"]["containers"] if candidate.get("name") == "aggregator"

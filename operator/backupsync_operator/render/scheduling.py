@@ -7,12 +7,9 @@ from typing import Any, Final, Self
 
 HOSTNAME_LABEL: Final = "kubernetes.io/hostname"
 _WEIGHT: Final = 100
-"""The weight of a node affinity against nodes that a pod should avoid. It is the maximum, which makes them
-the last choice."""
+"""The maximum weight of a node affinity, which makes avoided nodes the last choice."""
 _SKEW_PER_POD: Final = 2
-"""A topology spread constraint is weakened by raising its `maxSkew` to this times the number of pods. In the
-scheduler's score, the spread's bonus for an empty node is then less than half of the penalty from a node
-affinity against that node."""
+"""With this `maxSkew` per pod, a spread's bonus for an empty node is under half of an affinity's penalty."""
 _REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 
@@ -20,11 +17,10 @@ _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 def avoid_nodes(
     affinity: Any, nodes: Sequence[str], *, required: bool = False, overrides: bool = False
 ) -> Any:
-    """Return `affinity`, extended so that the pod avoids `nodes`, as a requirement or as a preference.
+    """Return `affinity`, extended to avoid `nodes`. A malformed one is left for the API server to explain.
 
-    Karpenter adds no node for a pod with such a requirement, so the operator uses `avoid_pods` instead. With
-    `overrides`, the pod's existing preferred node affinities no longer match `nodes`. A malformed affinity is
-    returned unchanged, because the API server's error for it is more informative.
+    With `overrides`, the existing preferred node affinities no longer match `nodes`. Karpenter adds no node
+    for a pod for which this is `required`, so the operator uses `avoid_pods` instead.
     """
     try:
         return _merged(affinity, nodes, required=required, overrides=overrides)
@@ -84,21 +80,16 @@ def _merged(affinity: Any, nodes: Sequence[str], *, required: bool, overrides: b
 
 
 def _restrict(terms: Iterable[dict[str, Any]], fields: Sequence[Mapping[str, Any]]) -> None:
-    """Add the requirements `fields` to the `matchFields` of each of the node selector `terms`, in place.
-
-    An empty term is left alone, because it must continue to match no node.
-    """
+    """Add the requirements `fields` to the `matchFields` of the node selector `terms`, in place."""
     for term in terms:
+        # An empty term must continue to match no node.
         if any(term.values()):
             term["matchFields"] = [*(term.get("matchFields") or ()), *fields]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Placement:
-    """The node selector, tolerations and metadata that Kueue has assigned to a role's pods.
-
-    They schedule the pods where their quota was reserved.
-    """
+    """What Kueue has assigned to a role's pods, to schedule them where their quota was reserved."""
 
     node_selector: Mapping[str, str] = field(default_factory=dict)
     tolerations: tuple[Mapping[str, Any], ...] = ()
@@ -117,10 +108,7 @@ class Placement:
 
 
 def apply_placement(body: dict[str, Any], placement: Placement) -> dict[str, Any]:
-    """Return the pod `body` with the node selector, tolerations and metadata that Kueue has assigned.
-
-    The pod's existing labels and annotations take precedence.
-    """
+    """Return the pod `body` with `placement` applied. Its own labels and annotations take precedence."""
     metadata = dict(body["metadata"])
     spec = dict(body["spec"])
     if placement.node_selector:

@@ -18,19 +18,16 @@ from backupsync_operator.render.scheduling import HOSTNAME_LABEL, Placement, pre
 
 _SPREAD_WEIGHT: Final = 100
 BESIDE_WEIGHT: Final = 50
-"""The weight of a shard pod's preference for nodes that run a worker. It is below the weight with which
-shards are spread over nodes, so that a free node is better than one with a worker and another shard."""
+"""Below `_SPREAD_WEIGHT`, so that a free node is better than one with a worker and another shard."""
 _PAIR_WEIGHT: Final = 5
-"""The weight of the anti-affinity that keeps shards 0 and 1, 2 and 3 and so on apart, so that a shard's
-standby copy (its mirror) can be on another node. The scheduler counts the terms of both shards. Their sum is
-still far below `BESIDE_WEIGHT`, so that the worker's node that the operator has chosen for the shard wins."""
+"""The scheduler counts it for both shards of a pair. The sum is still far below `BESIDE_WEIGHT`, so that the
+node that the planner has chosen wins.
+"""
 _WORKER_NODE_WEIGHT: Final = 100
 _OTHER_POOL_WEIGHT: Final = 50
-"""The weight of a shard pod's node affinity for node pools that the workers do not use. It is half the weight
-for nodes that run a worker. Free nodes of the workers' pool get neither, and so come last."""
+"""Half the weight of a worker's node. Free nodes of the workers' pool get neither, and so come last."""
 _MAX_NAMED_NODES: Final = 8
-"""The most nodes that a shard's affinity names. Each node needs a term of its own. Workers are alike, so if
-this many nodes are full, the rest are too."""
+"""Each node needs a term of its own. Workers are alike, so if this many nodes are full, the rest are too."""
 _PLACEMENT_FIELDS: Final = ("affinity", "nodeSelector", "nodeName")
 _INSTANCE_TYPE_LABEL: Final = "node.kubernetes.io/instance-type"
 _GANG_KEYS: Final = ("pod-group", "task-group", "group-name", "gang.")
@@ -38,10 +35,7 @@ _GANG_KEYS: Final = ("pod-group", "task-group", "group-name", "gang.")
 
 
 def follows_workers(context: JobContext) -> bool:
-    """Whether a job's shards may be created after its workers are scheduled, to join them on their nodes.
-
-    That is not so if a template or Kueue places the shards elsewhere, or a gang scheduler may wait for them.
-    """
+    """Whether a job's shards may be created after its workers are scheduled, to join them on their nodes."""
     if not context.shards or _is_placed_by_template(context):
         return False
     if "topologySpreadConstraints" in pod_spec_of(context.job, "shard") or _may_be_gang_scheduled(context):
@@ -72,10 +66,7 @@ def _node_selector(context: JobContext, role: Role) -> dict[str, Any]:
 
 
 def place(context: JobContext, spec: dict[str, Any], replica: ReplicaId) -> None:
-    """Add the default affinities and tolerations to the pod `spec` of the shard `replica`.
-
-    They draw it to the workers' nodes and spread the shards, except where its template decides otherwise.
-    """
+    """Draw a shard to the workers' nodes and spread the shards, unless its template decides otherwise."""
     shard = next((shard for shard in context.status.shards if shard.id == replica), None)
     workers = {pod: node for pod, node in sorted(context.pod_nodes.items()) if pod.role == "worker" and node}
     if shard is not None and shard.follows_workers and workers:
@@ -114,10 +105,7 @@ def _inherit_tolerations(context: JobContext, spec: dict[str, Any]) -> None:
 
 
 def _worker_tolerations(context: JobContext) -> Iterator[Any]:
-    """Yield the workers' tolerations, including those that they get for requesting GPUs.
-
-    The admission controller ExtendedResourceToleration adds those only to pods that request the resource.
-    """
+    """Yield the workers' tolerations, including those that ExtendedResourceToleration adds for their GPUs."""
     defaults = context.defaults["worker"]
     given = pod_spec_of(context.job, "worker").get("tolerations", defaults.tolerations)
     yield from given if isinstance(given, list | tuple) else ()
@@ -130,11 +118,9 @@ def _worker_tolerations(context: JobContext) -> Iterator[Any]:
 def _place_among_workers(
     context: JobContext, spec: dict[str, Any], shard: ShardIntent, workers: Mapping[ReplicaId, str]
 ) -> None:
-    """Add the affinities that place a shard's pod beside a worker.
+    """Place a shard beside a worker; `workers` has the node of each scheduled one.
 
-    `workers` maps each scheduled worker to its node. The pod prefers the node chosen for it (`shard.target`),
-    then other workers' nodes, then nodes that no worker can use. With `shard.requires_target`, the chosen
-    node is required. If that node has no worker, the pod only avoids other shards and the workers' node pool.
+    The pod prefers or requires `shard.target`, then other workers' nodes, then nodes that no worker can use.
     """
     _inherit_tolerations(context, spec)
     _prefer_other_pools(context, spec, next(iter(workers.values())))
@@ -162,11 +148,7 @@ def _place_among_workers(
 
 
 def _prefer_other_pools(context: JobContext, spec: dict[str, Any], worker_node: str) -> None:
-    """Make a shard prefer nodes outside the workers' node pool.
-
-    The pool is identified by the workers' node selector and the instance type of `worker_node`, which runs
-    one of them. Free nodes of that pool are left to backup workers and replacements, or to the autoscaler.
-    """
+    """Make a shard leave the free nodes of the workers' pool to backups, replacements or the autoscaler."""
     pool = _node_selector(context, "worker")
     if instance_type := context.node_labels.get(worker_node, {}).get(_INSTANCE_TYPE_LABEL):
         pool.setdefault(_INSTANCE_TYPE_LABEL, instance_type)
@@ -181,10 +163,7 @@ def _prefer_nodes(spec: dict[str, Any], preference: Mapping[str, Any], weight: i
 
 
 def _spread_weakly(context: JobContext, spec: dict[str, Any]) -> None:
-    """Give a shard's pod a topology spread constraint that is too weak to outweigh its affinities.
-
-    It replaces the scheduler's default spread of a Service's pods, which favours any node without a shard.
-    """
+    """Replace the scheduler's default spread of a Service's pods with one too weak to outweigh affinities."""
     constraint = {
         "topologyKey": HOSTNAME_LABEL,
         "whenUnsatisfiable": "ScheduleAnyway",
@@ -194,11 +173,8 @@ def _spread_weakly(context: JobContext, spec: dict[str, Any]) -> None:
 
 
 def _avoid_paired_shard(context: JobContext, spec: dict[str, Any], index: int) -> None:
-    """Add a weak anti-affinity that keeps shards 0 and 1 on different nodes, 2 and 3, and so on.
-
-    A shard's mirror can then be on another node in any pool. An anti-affinity to all shards would add up, and
-    push them off a node with many workers.
-    """
+    """Keep shards 0 and 1 apart, 2 and 3, and so on, so that a mirror can be on another node in any pool."""
+    # An anti-affinity to all shards would add up, and push them off a node with many workers.
     other = index - 1 if index % 2 else index + 1
     term = _on_the_same_node(context.selector("shard") | {names.RANK_LABEL: str(other)}, _PAIR_WEIGHT)
     spec["affinity"] = prefer(spec.get("affinity"), "podAntiAffinity", term)
@@ -213,6 +189,5 @@ def _avoid_other_shards(context: JobContext, spec: dict[str, Any], index: int) -
 
 
 def _on_the_same_node(labels: dict[str, str], weight: int) -> dict[str, Any]:
-    """Return a weighted pod (anti-)affinity term for sharing a node with the pods that have these labels."""
     term = {"labelSelector": {"matchLabels": labels}, "topologyKey": HOSTNAME_LABEL}
     return {"weight": weight, "podAffinityTerm": term}

@@ -15,11 +15,7 @@ _CREDENTIAL_VOLUMES: Final = ("secret", "configMap", "projected")
 
 
 def inherit(context: JobContext, spec: dict[str, Any], container: dict[str, Any]) -> None:
-    """Fill in a shard's pod `spec` and main `container` from the aggregator's and the workers' templates.
-
-    It gets the image and the priority class and, if it writes checkpoints, the security context and any
-    credentials for an object store.
-    """
+    """Fill in a shard's pod `spec` and main `container` from the aggregator's and the workers' templates."""
     aggregator = pod_spec_of(context.job, "aggregator")
     worker = pod_spec_of(context.job, "worker")
     given = container_of(context.job, "aggregator")
@@ -46,10 +42,7 @@ def _copy_unset(source: Mapping[str, Any], target: dict[str, Any], *fields: str)
 
 
 def _copy_environment(aggregator: Mapping[str, Any], container: dict[str, Any]) -> None:
-    """Add the environment variables of the `aggregator` container to a shard's `container`.
-
-    Left out are those that the shard sets itself, and those that refer to the aggregator's resources.
-    """
+    """Give a shard the aggregator's variables, except those that it sets or that refer to resources."""
     _copy_unset(aggregator, container, "envFrom")
     own = container.get("env") or []
     taken = [variable.get("name") for variable in own]
@@ -62,10 +55,7 @@ def _copy_environment(aggregator: Mapping[str, Any], container: dict[str, Any]) 
 
 
 def _copy_credential_files(context: JobContext, spec: dict[str, Any], container: dict[str, Any]) -> None:
-    """Mount the aggregator's Secrets, ConfigMaps and tokens in a shard's pod too.
-
-    Those whose volume name or mount path the shard already uses are left out.
-    """
+    """Mount the aggregator's Secrets, ConfigMaps and tokens, unless the shard uses their name or path."""
     volumes = spec.get("volumes") or []
     mounts = container.get("volumeMounts") or []
     taken_names = [volume.get("name") for volume in volumes]
@@ -87,14 +77,11 @@ def _copy_credential_files(context: JobContext, spec: dict[str, Any], container:
 
 
 def default_annotations(context: JobContext) -> dict[str, str]:
-    """Return the default annotations of a shard's pod, from the operator's defaults for that role.
-
-    If the shards have standby copies (mirrors), annotations that block an autoscaler's evictions are kept
-    only if the workers have them too. Such a shard moves without losing state, and its PodDisruptionBudget
-    lets only one go at a time.
-    """
+    """Return the default annotations of a shard's pod."""
     annotations = context.defaults["shard"].annotations
     if not context.job.spec.has_mirrors:
         return annotations
+    # A mirrored shard moves without losing state, and its budget lets only one go at a time. So it blocks an
+    # autoscaler's evictions only if the workers do too.
     omitted = _EVICTION_ANNOTATIONS.items() - context.defaults["worker"].annotations.items()
     return {key: value for key, value in annotations.items() if (key, value) not in omitted}

@@ -127,17 +127,14 @@ def _inherit_volumes(context: JobContext, mounts: list[Object], spec: Object, co
 
 
 def _mounted(mount: Object, volumes: Mapping[Any, Object], spec: Object) -> Object:
-    """Add the volume of a worker's `mount` to the pod `spec`, and return the mount for that pod.
-
-    It is read-only if the volume is shared. A PVC that the pod already has is reused, because a pod that
-    lists one twice may never start.
-    """
+    """Add the volume of a worker's `mount` to the pod `spec`, and return the mount for that pod."""
     volume = volumes.get(mount.get("name"))
     if volume is None:  # the operator adds it to both pods
         return mount
     name = f"worker-{volume.get('name')}"[:_MAX_NAME_LENGTH].rstrip("-")
     present = spec.get("volumes") or []
     claim = _claim_of(volume)
+    # A PVC that the pod already has is reused, because a pod that lists one twice may never start.
     same = [other for other in present if other.get("name") == name or (claim and _claim_of(other) == claim)]
     if same:
         name = same[0].get("name")

@@ -37,10 +37,7 @@ MAX_TEXT_LENGTH = 1024
 def rejected_conditions(
     old: Sequence[ConditionJson], reason: reasons.Reason, message: str, generation: int, now: float
 ) -> list[ConditionJson]:
-    """Return a job's conditions `old` with Accepted=False and Stalled=True.
-
-    Accepted keeps its `lastTransitionTime` if it was already False.
-    """
+    """Return the conditions `old` with Accepted=False and Stalled=True."""
     result = {c["type"]: c for c in old}
     before = result.get("Accepted")
     condition = JobCondition(type="Accepted", status="False", reason=reason, message=message)
@@ -82,20 +79,14 @@ class StatusInputs(NamedTuple):
 
 
 def memory_of(status: Mapping[str, Any] | None) -> JobStatus:
-    """Return the operator's internal state of a job, which it keeps in `status.memory` between reconciles.
-
-    Raises msgspec.ValidationError if it is malformed.
-    """
+    """Return the planner's state in a job's status. Raises msgspec.ValidationError if it is malformed."""
     return load_state((status or {}).get("memory"))
 
 
 def status_of(
     memory: JobStatus, view: StatusInputs, old: Mapping[str, Any] | None, now: float
 ) -> dict[str, Any]:
-    """Build a job's complete new `status`, without unset fields, from the operator's stored state `memory`.
-
-    `old` is its current status, if it has one.
-    """
+    """Build a job's complete new `status`, without unset fields; `old` is its current one."""
     observation = JobObservation(
         view.job, view.generation, view.replicas, view.aggregator_ready, view.verdicts
     )
@@ -133,10 +124,7 @@ def merge_patch(old: Mapping[str, Any] | None, new: Mapping[str, Any]) -> dict[s
 def decisions_of(
     old: Mapping[str, Any] | None, explanation: Sequence[str], now: float
 ) -> list[dict[str, Any]]:
-    """Return `status.decisions`, the log of the operator's latest decisions about a job, oldest first.
-
-    These are the entries of the status `old`, followed by the new lines of `explanation`.
-    """
+    """Return the latest `status.decisions`, oldest first: those of `old`, then the new `explanation`."""
     kept = [dict(d) for d in (old or {}).get("decisions") or ()]
     old_texts = {d.get("text") for d in kept}
     timestamp = time_of(now)
@@ -175,10 +163,7 @@ def _describe_slow_workers(memory: JobStatus) -> str:
 
 
 def _remarks(view: StatusInputs, old: Mapping[str, Any] | None) -> list[dict[str, Any]] | None:
-    """Return the warnings about the job's pod templates, then its aggregator's; None if there are none.
-
-    If the aggregator does not respond, its warnings are taken from the status `old`.
-    """
+    """Return the warnings about the templates, then the aggregator's, from `old` if it does not respond."""
     remarks = (*template_warnings(view.job), *(view.remarks or ()))
     entries = [{"reason": r.reason, "message": r.message[:MAX_TEXT_LENGTH]} for r in remarks]
     if view.remarks is None:
@@ -189,10 +174,6 @@ def _remarks(view: StatusInputs, old: Mapping[str, Any] | None) -> list[dict[str
 def _with_planner_remarks(
     other_remarks: list[dict[str, Any]] | None, memory: JobStatus
 ) -> list[dict[str, Any]] | None:
-    """Return the warnings for `status.remarks`, or None if there are none.
-
-    The operator's own, from the job's stored state `memory`, come before `other_remarks`.
-    """
     planner_remarks = [
         {"reason": r.reason, "message": truncate_middle(r.message, MAX_TEXT_LENGTH)} for r in memory.remarks
     ]
@@ -202,10 +183,7 @@ def _with_planner_remarks(
 
 
 def _effective_workers(memory: JobStatus, job: BackupSyncJob) -> int:
-    """Return the number of workers, without backups, that the scale subresource reports as current.
-
-    It is 0 unless the job is active.
-    """
+    """Return the number of workers, without backups, that the scale subresource reports as current."""
     status = memory.progress
     if status is not None and status.required and memory.phase == "Running":
         return job.spec.aggregation.in_force(status.required, status.backups)[0]

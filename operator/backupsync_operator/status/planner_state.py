@@ -18,16 +18,11 @@ from backupsync.lifecycle.types import JobKey, JobStatus
 from backupsync.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 
 _SAME_NODES: Final = "avoids_same_nodes"
-"""The key in `status.memory` that replaces a worker's list of nodes to avoid if it equals the previous
-worker's, as for all workers that start together."""
+"""Replaces a worker's list of nodes to avoid if it equals the previous worker's, as it mostly does."""
 
 
 def dump_state(memory: JobStatus) -> dict[str, Any]:
-    """Serialize what the operator remembers of a job between reconciles, for its `status.memory`.
-
-    Defaults and non-finite numbers are left out, and so are the aggregator's per-worker counts and its log of
-    rejected connections.
-    """
+    """Serialize `memory`, without the aggregator's per-worker counts and its log of refusals."""
     if memory.progress is not None:
         memory = structs.replace(memory, progress=strip_metrics(memory.progress))
     data = flatten_aggregator(finite(_plain(memory)))
@@ -36,10 +31,7 @@ def dump_state(memory: JobStatus) -> dict[str, Any]:
 
 
 def load_state(stored: Mapping[str, Any] | None) -> JobStatus:
-    """Deserialize what the operator remembers of a job between reconciles, from its `status.memory`.
-
-    Unknown fields are ignored. Raises msgspec.ValidationError.
-    """
+    """Deserialize `status.memory`, ignoring unknown fields. Raises msgspec.ValidationError."""
     if not stored:
         return JobStatus()
     if not isinstance(stored, Mapping):
@@ -94,21 +86,17 @@ def _defaults(kind: type[Struct]) -> dict[str, Any]:
 
 
 def earlier_uid(memory: JobStatus, uid: str) -> str:
-    """Return the uid of the job that this status was written for, if that is not the job with `uid`.
-
-    That happens after a restore from a backup. Otherwise the result is an empty string.
-    """
+    """Return the uid that this status was written for, if it was restored into another job; else empty."""
     stored_uid = memory.restored_as or (memory.progress.uid if memory.progress is not None else "")
     return "" if stored_uid == uid else stored_uid
 
 
 def restored_state(memory: JobStatus, uid: str, origin: str, pods: Iterable[str]) -> JobStatus:
-    """Return the operator's state for a job that was restored from a backup, and whose pods are gone.
+    """Return `memory` for a job that was restored from a backup, and whose pods are gone.
 
-    `memory` is the state from the backup. The job keeps training under the uid `origin`, which names and
-    signs its checkpoint directory. Pods, labels and the authentication key use the new `uid`, so no old
-    process can join. `pods` names the pods that were created before the backup tool restored the status, and
-    that must not be mistaken for replicas of the restored job.
+    The job keeps training under the uid `origin`, which names and signs its checkpoint directory. Pods,
+    labels and the key use the new `uid`, so no old process can join. `pods` were created before the backup
+    tool restored the status, and must not be mistaken for replicas of the restored job.
     """
     replicas = filter(None, map(names.replica_named, pods))
     taken = [replica.attempt for replica in replicas if replica.role == "aggregator"]

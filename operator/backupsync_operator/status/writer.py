@@ -35,8 +35,7 @@ from backupsync_operator.status.builder import (
 )
 
 _POD_FIELDS: Final = ("workers", "aggregator", "ranks", "shards", "slow", "stragglerRule")
-"""The status fields about pods and stragglers. A change in them needs no write of its own, and is stored with
-the next progress update or when the job ends."""
+"""A change in these fields is stored only with the next progress update, or when the job ends."""
 TICK_SECONDS: Final = 0.5
 
 _log = logging.getLogger(__name__)
@@ -61,32 +60,25 @@ class JobRecord:
     """The state that the operator keeps between reconciles of one job."""
 
     def __init__(self, key: Key, resource: Object) -> None:
-        """Create the operator's in-memory record of a job from its custom resource.
-
-        Raises msgspec.ValidationError if `status.memory` is malformed.
-        """
+        """Raises msgspec.ValidationError if `status.memory` is malformed."""
         self.key = key
         self.uid: str = resource["metadata"]["uid"]
         self.version: str = resource["metadata"]["resourceVersion"]
         self.base: Object = resource.get("status") or {}
-        """The job's whole `status` as it was last written to the API server, against which the next merge
-        patch is computed."""
+        """The whole `status` as last written, against which the next merge patch is computed."""
         self.start = StartRecord.of(self.base)
         """The images and defaults from which the current reconcile renders pods."""
         self.written: JobStatus = memory_of(self.base)
-        """The state that each reconcile leaves for the next, as it was last written to the job's status."""
+        """The `memory` in `base`."""
         self.memory: JobStatus = self.written
-        """The state that the job's last reconcile has left for the next one. It may be ahead of the copy in
-        the job's status (`written`), but only in details that a restarted operator could observe again."""
+        """It may be ahead of `written`, but only in details that a restarted operator could observe again."""
         self.view: StatusInputs | None = None
-        """The inputs from which the last reconcile built the job's status, apart from the state in `memory`.
-        Progress updates between reconciles use them again. None before the first."""
+        """The last reconcile's other inputs to the status, which progress updates use again."""
         self.last_answer: AggregatorStatus | None = None
         """The latest status of any of the job's aggregators, which is kept after its poller has ended."""
         self.lock = asyncio.Lock()
         self.secret_at: float | None = None
-        """The event loop's time at which the operator last tried to create the Secret with the job's key;
-        None if it has yet to."""
+        """The loop's time of the last try to create the job's Secret."""
         self.policy: Object = {}
         """The NetworkPolicy that the operator last tried to give a DDP job; empty for none."""
         self.policy_check_at = 0.0
@@ -96,40 +88,29 @@ class JobRecord:
         self.generation = 0
         """The metadata.generation that was last reconciled."""
         self.tries = CreationBackoff()
-        """The backoff after the API server rejected the job's objects, except for replacement pods that start
-        beside their predecessors."""
         self.surges = CreationBackoff()
-        """The backoff after the API server rejected a replacement pod that starts beside its predecessor. It
-        is separate, so that it delays no other pod."""
+        """The backoff of surge pods is separate, so that it delays no other pod."""
         self.untried = self.base.get("observedGeneration") == generation_of(resource)
-        """Whether this operator process took over an already reconciled job, and has not yet tried to create
-        any of its objects. It cannot know until then whether the API server still rejects them. An edit of
-        the job clears this."""
+        """Whether this process took over a reconciled job and has tried to create nothing yet, so that it
+        cannot know whether the API server still rejects its objects.
+        """
         self.validated: frozenset[str] = frozenset()
-        """The roles (and `claim` for the checkpoint PVC) whose templates have passed a server-side dry run
-        since the job was last edited."""
+        """The roles, and `claim`, whose templates have passed a dry run since the last edit."""
         self.refusals: dict[str, LastRefusalEvent] = {}
-        """For each reason why the aggregator has rejected connections, the last PeerRefused event that was
-        emitted."""
+        """The last PeerRefused event of each code."""
         self.pod_events = PodEvents()
         self.pending_claims = PendingClaims()
         self.rejected_placeholders: dict[int, Placeholder] = {}
         self.withdrawn_placeholders: set[int] = set()
-        """The numbers of the job's placeholder pods that were unschedulable, and are deleted for now so that
-        another job's move gets the room first. A placeholder reserves room on a node for a pod that is about
-        to move there."""
+        """The numbers of the placeholders that are deleted for now, in favour of another move."""
         self.shared_claim: tuple[int, bool] | None = None
-        """Caches whether the user's PVC to which the aggregator writes is ReadWriteMany, as (the aggregator's
-        number, the answer). A replacement aggregator has a higher number, so the PVC is then read again. None
-        until it has been read."""
+        """An aggregator's epoch, and whether the user's PVC to which it writes is ReadWriteMany."""
         self.is_untouched: dict[UserVolume, bool] = {}
         """For each of the user's volumes that was looked up, whether `fsGroup` leaves it alone."""
         self.claim_retry_at = 0.0
-        """The event loop's time before which the checkpoint PVC is not annotated or expanded again, after
-        that has failed."""
+        """The loop's time before which a failed update of the checkpoint PVC is not retried."""
         self.claim_refusal = ""
-        """The message of the last event that said that the checkpoint PVC could not be expanded, so that it
-        is not repeated."""
+        """The last event about a PVC that could not be expanded, so that it is not repeated."""
         self._written_job: tuple[object, BackupSyncJob] | None = None
         self._job: tuple[object, BackupSyncJob] | None = None
 
@@ -144,11 +125,7 @@ class JobRecord:
         return frozenset(volume for volume, is_untouched in self.is_untouched.items() if is_untouched)
 
     def adopt_version(self, resource: Object) -> bool:
-        """Return whether this record of a job is still valid for `resource`; if so, take its resourceVersion.
-
-        It is not if the job has another uid, or if someone else has changed `status.memory`, the state that
-        each reconcile leaves for the next.
-        """
+        """Take the resourceVersion of `resource`, or return False if it has another uid or `memory`."""
         meta = resource["metadata"]
         if meta["uid"] != self.uid:
             return False
@@ -159,10 +136,7 @@ class JobRecord:
         return True
 
     def set_generation(self, generation: int) -> None:
-        """Record the job's new metadata.generation, and end the backoffs after its objects were rejected.
-
-        The edit of the spec may have fixed what the API server refused.
-        """
+        """Record a new generation and end the backoffs, since the edit may have fixed what was rejected."""
         self.untried = self.untried and self.generation == 0
         self.generation = generation
         self.validated = frozenset()
@@ -186,11 +160,7 @@ class JobRecord:
         return self._job[1]
 
     def needs_write(self, memory: JobStatus, generation: int) -> bool:
-        """Whether the job's status must be written before the plan with the new state `memory` is executed.
-
-        That is so after an edit of the job, with other images or defaults, or if the state has changed in
-        more than timers, metrics and other details that a restarted operator could observe again.
-        """
+        """Whether the status must be written before the plan with this `memory` is executed."""
         if self.base.get("observedGeneration") != generation or StartRecord.of(self.base) != self.start:
             return True
         return must_persist(_essential(self.written), _essential(memory))
@@ -204,20 +174,12 @@ class StatusWriter:
         self._clock = clock
 
     async def write(self, record: JobRecord, memory: JobStatus, view: StatusInputs) -> bool:
-        """Write a job's whole status and return whether it changed. Raises StatusConflict or ApiError.
-
-        The status is built from `memory`, the state that this reconcile leaves for the next, and the other
-        inputs in `view`.
-        """
+        """Write a job's whole status and return whether it changed. Raises StatusConflict or ApiError."""
         async with record.lock:
             return await self._write(record, memory, view)
 
     async def write_progress(self, record: JobRecord, reported: AggregatorStatus | None = None) -> bool:
-        """Write a job's latest training progress into its status, and return whether that changed it.
-
-        `reported`, if given, is the aggregator's latest status, which replaces the progress in `record`.
-        Changes that were not urgent enough for a write of their own are written with it.
-        """
+        """Write the `reported` progress and any deferred changes, and return whether the status changed."""
         async with record.lock:  # read under the lock, because a plan may be being written
             view = record.view
             memory = record.memory
@@ -235,10 +197,7 @@ class StatusWriter:
             return await self._write(record, memory, view)
 
     async def refuse(self, record: JobRecord, generation: int, reason: reasons.Reason, message: str) -> bool:
-        """Write the condition Accepted=False into the job's status, and return whether that changed it.
-
-        The state that earlier reconciles have stored there stays as it is. Raises StatusConflict or ApiError.
-        """
+        """Write only the condition Accepted=False, and return whether the status changed."""
         async with record.lock:
             old = record.base.get("conditions") or []
             refusal = {
@@ -280,11 +239,7 @@ def _edit_of(resource: Object) -> object:
 
 
 def _essential(memory: JobStatus) -> JobStatus:
-    """Return a job's reconcile state without the fields whose change needs no immediate status write.
-
-    A restarted operator could observe these again. They include condition messages, which count pods and
-    seconds, and the time since pods are pending.
-    """
+    """Return `memory` without what a restarted operator could observe again, which needs no write at once."""
     return structs.replace(
         memory,
         pending_since=None,
@@ -331,17 +286,11 @@ class ProgressWriter:
         self._due: dict[Key, float] = {}
 
     def follow(self, key: Key, now: float) -> None:
-        """Start writing the progress of the job `key` periodically, unless that has already started.
-
-        The first write is due one interval after `now`, the event loop's time.
-        """
+        """Write a job's progress periodically, first one interval after `now`, the loop's time."""
         self._due.setdefault(key, now + self._interval)
 
     def written(self, key: Key, now: float) -> None:
-        """Postpone the next write of a job's progress, because its whole status was just written.
-
-        It is then due one interval after `now`, the event loop's time.
-        """
+        """Postpone a job's next write by one interval, because its whole status was just written."""
         if key in self._due:
             self._due[key] = now + self._interval
 

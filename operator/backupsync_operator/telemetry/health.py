@@ -9,12 +9,10 @@ from aiohttp import web
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 
 STUCK_SECONDS: Final = 120.0
-"""How long a job may wait in the workqueue, or be reconciled, before the operator's liveness check fails:
-several request timeouts plus a margin."""
+"""How long a job may be queued or reconciled before liveness fails: several request timeouts and a margin."""
 
 Check = Callable[[], str]
-"""A liveness or readiness check, which returns a description of the problem, or an empty string if there is
-none."""
+"""Returns a description of the problem, or an empty string."""
 
 
 class Health:

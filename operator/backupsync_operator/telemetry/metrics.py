@@ -26,12 +26,10 @@ WaitsFor = Literal["room", "other"]
 Activity = Literal["training", "slow_workers", "restarts"]
 _Series = tuple[str, tuple[str, ...], float]
 _NO_CAPACITY: Final = (reasons.UNSCHEDULABLE, reasons.SCHEDULING_GATED)
-"""The reasons for which a pending pod counts in the metrics as waiting for room in the cluster. A pod that a
-quota has rejected counts as such too."""
+"""A pod that is pending for these reasons, or that a quota has rejected, counts as waiting for room."""
 _JOB: Final = ("namespace", "job_name")
 _BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.5, 5.0, 10.0)
-"""The histogram buckets, in seconds, for the durations of reconciles and Prometheus queries. They are dense
-around one second, which a reconcile should not exceed."""
+"""In seconds. They are dense around one second, which a reconcile should not exceed."""
 
 
 @dataclass
@@ -44,8 +42,7 @@ class JobValues:
     ended: float | None = None
     """The Unix time at which the job ended; None until then."""
     shards: dict[str, int] = field(default_factory=dict)
-    """The number of parameter server shards that are `desired`, `live`, `slow`, or `moving` to a replacement;
-    empty for a job without shards."""
+    """The number of shards that are `desired`, `live`, `slow` or `moving`; empty without shards."""
     time: JobTime | None = None
     breakdown: TimeBreakdown | None = None
     rule: AppliedRule | None = None
@@ -54,11 +51,9 @@ class JobValues:
     scores: dict[int, float] = field(default_factory=dict)
     budget: int = 0
     remediations: collections.Counter[tuple[str, str]] = field(default_factory=collections.Counter)
-    """How often slow workers were restarted or replaced, or a replacement cancelled, by action and by cause
-    of the slowness."""
+    """How often slow workers were restarted or replaced, or that was cancelled, by action and cause."""
     suppressed: collections.Counter[str] = field(default_factory=collections.Counter)
-    """How often a straggler's restart or replacement was blocked, by the name of the check that blocked it,
-    such as `Cooldown`."""
+    """How often a remedy was blocked, by the name of the check, such as `Cooldown`."""
     errors: collections.Counter[str] = field(default_factory=collections.Counter)
     """The number of Prometheus queries for the job that gave no usable samples, by reason."""
 
@@ -72,11 +67,7 @@ class JobMetrics(Collector):
     def planned(
         self, key: Key, uid: str, job: BackupSyncJob, plan: Plan, now: float, observed: Observed | None = None
     ) -> None:
-        """Update a job's Prometheus metrics after a reconcile; `now` is in Unix seconds.
-
-        `plan` has the reconcile's decisions and the new status, and `observed` the state that it started
-        from.
-        """
+        """Update a job's metrics after a reconcile."""
         values = self._jobs.setdefault(key, JobValues())
         aggregation = job.spec.aggregation
         stragglers = job.spec.stragglers
@@ -97,11 +88,7 @@ class JobMetrics(Collector):
         self._record_assessment(values, plan)
 
     def progressed(self, key: Key, memory: JobStatus, now: float) -> None:
-        """Update the Prometheus metrics on where a job's time has gone, from its status `memory`.
-
-        `now` is in Unix seconds. Updates of the job's progress call this too, because two reconciles may be
-        minutes apart.
-        """
+        """Update where a job's time has gone, also between reconciles, which may be minutes apart."""
         if key in self._jobs:
             self._jobs[key].time = job_time(memory, now)
             self._jobs[key].breakdown = memory.progress.time_breakdown if memory.progress else None
@@ -113,10 +100,7 @@ class JobMetrics(Collector):
         values.conditions = (*others, JobCondition(type="Accepted", status="False", reason=reason))
 
     def failed(self, key: Key, reason: str) -> None:
-        """Count a Prometheus query that gave no usable samples, under the label `reason`.
-
-        `key` is the namespace and name of the job that the query was for.
-        """
+        """Count a job's Prometheus query that gave no usable samples."""
         if key in self._jobs:
             self._jobs[key].errors[reason] += 1
 
@@ -354,11 +338,7 @@ class OperatorMetrics:
     def watch(
         self, *, depth: Callable[[], float], oldest: Callable[[], float], term: Callable[[], float]
     ) -> None:
-        """Set the callbacks that give the workqueue's depth, its oldest item's age, and the election term.
-
-        They are called at each scrape. The age is in seconds, and the term is 0 unless this operator is the
-        leader.
-        """
+        """Set the callbacks for the workqueue's depth, its oldest item's age in seconds, and the term."""
         self._depth.set_function(depth)
         self._oldest.set_function(oldest)
         self._term.set_function(term)
