@@ -2,7 +2,7 @@
 # Locally:       backupsync run examples/finetune.yaml
 # On a cluster:  kubectl create configmap finetune-code --from-file=examples/finetune.py
 #                kubectl apply -f examples/finetune.yaml
-# The job then says how much memory to request for the model; see docs/advanced/memory.md.
+# The job then says how much memory to request for the model; see docs/advanced/shards.md#memory.
 apiVersion: backupsync.dev/v1alpha1
 kind: BackupSyncJob
 metadata:

@@ -21,33 +21,25 @@ nav:
   - Advanced:
       - Programs:
           - advanced/gpus.md
-          - advanced/rdma.md
           - advanced/bring-your-own-image.md
-          - advanced/data-recipes.md
-          - advanced/data-checks.md
           - advanced/trainer-and-lightning.md
+          - advanced/save-on-sigterm.md
           - advanced/coming-from-ddp.md
           - advanced/fine-tune.md
           - advanced/optimizers.md
-          - advanced/samplers.md
-          - advanced/debug-a-program.md
           - repository/examples/README.md
           - repository/examples/reinforcement-learning.md
+      - Data:
+          - advanced/streams.md
+          - advanced/samplers.md
+          - advanced/data-problems.md
+          - advanced/shared-data.md
       - Jobs:
+          - advanced/checkpoints.md
           - advanced/start-and-resume.md
-          - advanced/loss-spikes.md
-          - advanced/branches.md
           - advanced/track-experiments.md
           - repository/examples/from-a-run-to-a-result.md
           - advanced/spot-machines.md
-          - advanced/streams.md
-          - advanced/data-shards.md
-          - advanced/save-on-sigterm.md
-          - advanced/shared-data.md
-          - advanced/volume-size.md
-          - advanced/memory.md
-          - advanced/checkpoint-interval.md
-          - advanced/object-stores.md
       - Speed:
           - advanced/balance-batches.md
           - advanced/shards.md
@@ -59,14 +51,9 @@ nav:
           - advanced/install-options.md
           - advanced/upgrade.md
           - advanced/watch-in-grafana.md
-          - advanced/node-maintenance.md
-          - advanced/long-jobs.md
-          - advanced/restore-a-job.md
-          - advanced/suspected-nodes.md
           - advanced/observe-other-jobs.md
+          - advanced/node-maintenance.md
           - advanced/queues.md
-          - advanced/gitops.md
-          - advanced/service-mesh.md
           - advanced/kubernetes.md
           - advanced/security-model.md
   - Reference:

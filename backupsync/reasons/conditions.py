@@ -128,7 +128,7 @@ AGGREGATOR_NOT_READY = groups.READY.declare(
     "torch. Or it has stopped responding, or the operator cannot reach port 8080 of pods.",
     remedy="Run `kubectl describe pod NAME-aggregator-EPOCH`. If the pod is Ready and this reason persists, "
     "a [NetworkPolicy](../advanced/security-model.md#on-the-network) or [Istio's strict "
-    "mTLS](../advanced/service-mesh.md) is blocking the operator.",
+    "mTLS](../advanced/install-options.md#istio) is blocking the operator.",
 )
 AGGREGATOR_UNREACHABLE = groups.READY.declare(
     "AggregatorUnreachable",
@@ -229,9 +229,10 @@ SUSPEND_REFUSED = groups.SUSPENDED.declare(
     "Suspension was requested, but training continues, because stopping would lose progress. Either the "
     "checkpoint has failed, the checkpoints would be deleted with the pods, or the job is a DDP job without "
     "`program.resumes`, whose script would start over.",
-    remedy="Remove the cause in the message, such as a [full volume](../advanced/volume-size.md); the job is "
-    "then suspended within a minute. A job whose checkpoints are in an `emptyDir`, or whose script does not "
-    "resume, can only be deleted, or stopped with Ctrl-C. `backupsync resume NAME` withdraws the request.",
+    remedy="Remove the cause in the message, such as a [full "
+    "volume](../advanced/checkpoints.md#the-size-of-the-volume); the job is then suspended within a minute. "
+    "A job whose checkpoints are in an `emptyDir`, or whose script does not resume, can only be deleted, or "
+    "stopped with Ctrl-C. `backupsync resume NAME` withdraws the request.",
     also=[groups.EVENTS],
 )
 

@@ -248,5 +248,5 @@ NODES_NOT_ANNOTATED = groups.STRAGGLER_EVENTS.declare(
     "NodesNotAnnotated",
     "The job sets `stragglers.annotateNodes`, but this operator is not allowed to annotate nodes. Nothing "
     "else is affected.",
-    remedy="See [suspected nodes](../advanced/suspected-nodes.md#tell-other-tools), or remove the field.",
+    remedy="See [suspected nodes](../advanced/node-maintenance.md#tell-other-tools), or remove the field.",
 )

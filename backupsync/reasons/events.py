@@ -34,8 +34,8 @@ NODE_SUSPECTED = groups.EVENTS.declare(
     "NodeSuspected",
     "Workers have crashed repeatedly on one node and on no other, and the same rank has since trained "
     "elsewhere. New pods of all jobs prefer other nodes.",
-    remedy="Check the node's GPUs and kernel log, and [clear the node](../advanced/suspected-nodes.md) once "
-    "it is repaired.",
+    remedy="Check the node's GPUs and kernel log, and [clear the "
+    "node](../advanced/node-maintenance.md#suspected-nodes) once it is repaired.",
 )
 WORKER_CANNOT_START = groups.EVENTS.declare(
     "WorkerCannotStart",
@@ -53,7 +53,7 @@ MEMORY_TOO_LOW = groups.EVENTS.declare(
     "limit, or evicted from a full node. The peak comes when a pod is replaced, so the job may train well "
     "until then.",
     remedy="Suspend the job, add the message's lines to its `spec`, and resume it; see "
-    "[Memory](../advanced/memory.md).",
+    "[Memory](../advanced/shards.md#memory).",
 )
 GPUS_IDLE = groups.EVENTS.declare(
     "GpusIdle",
@@ -81,7 +81,7 @@ CAPABILITY_INEFFECTIVE = groups.EVENTS.declare(
     "CapabilityIneffective",
     "A template adds `IPC_LOCK` or sets `privileged`, but does not run as root. Kubernetes gives other users "
     "no capabilities, so the node's limit on locked memory still applies, which is usually too low for RDMA.",
-    remedy="Set `runAsUser: 0`, or [raise the nodes' limit](../advanced/rdma.md#without-root) and remove the "
+    remedy="Set `runAsUser: 0`, or [raise the nodes' limit](../advanced/gpus.md#without-root) and remove the "
     "setting.",
 )
 WORKER_HUNG = groups.EVENTS.declare(
@@ -147,7 +147,7 @@ WORKER_CRASHED = groups.EVENTS.declare(
 RESTORED = groups.EVENTS.declare(
     "Restored",
     "The job has the status of a job with another uid, as after a [restore from a "
-    "backup](../advanced/restore-a-job.md).",
+    "backup](../advanced/start-and-resume.md#restore-from-a-backup).",
 )
 NODE_LEAVING = groups.EVENTS.declare(
     "NodeLeaving",
@@ -241,7 +241,7 @@ SHARDS_GIVEN_UP = groups.EVENTS.declare(
 SHARDS_RESIZED = groups.EVENTS.declare(
     "ShardsResized",
     "The default shards request less memory than the model needs. The aggregator and the shards restart "
-    "with [the right request](../advanced/memory.md), and no iteration is lost.",
+    "with [the right request](../advanced/shards.md#memory), and no iteration is lost.",
 )
 SHARD_TAKEN_OVER = groups.EVENTS.declare(
     "ShardTakenOver",

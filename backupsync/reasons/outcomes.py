@@ -38,7 +38,7 @@ AGGREGATOR_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "The aggregator crashed too often, counted as for [BackoffLimitExceeded](#backofflimitexceeded). "
     "Iterations that it repeats after a restart do not count as training.",
     remedy="Read `backupsync logs NAME --aggregator`. If it ran out of memory, the message has "
-    "[the values to set](../advanced/memory.md).",
+    "[the values to set](../advanced/shards.md#memory).",
 )
 SHARD_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "ShardBackoffLimitExceeded",
@@ -46,7 +46,7 @@ SHARD_BACKOFF_LIMIT_EXCEEDED = groups.FAILED.declare(
     "that never connects counts as crashed, and so does one that is lost again before the job has got "
     "further.",
     remedy="Read `backupsync logs NAME --shard I`. If it ran out of memory, set "
-    "[the values in the message](../advanced/memory.md) or raise "
+    "[the values in the message](../advanced/shards.md#memory) or raise "
     "`aggregation.shards` (a number needs `mirrorShards: true` for mirrors). If it was unreachable, check "
     "the NetworkPolicies between workers, shards and aggregator.",
 )
@@ -64,8 +64,8 @@ PROGRAM_REFUSED = groups.FAILED.declare(
     "ignore](../advanced/coming-from-ddp.md#leftover-training-code), or an optimizer gets an invalid "
     "argument. In a job that "
     "already trains, a new worker is [tried again](failures.md#an-edited-program) instead. A `Program` that "
-    "reaches a [breakpoint](../advanced/debug-a-program.md) always ends the job, and so does a script in "
-    "DDP mode that [trains without a process group](ddp.md#a-script-without-a-process-group), or "
+    "reaches a [breakpoint](../guide/troubleshooting.md#debug-a-program) always ends the job, and so does a "
+    "script in DDP mode that [trains without a process group](ddp.md#a-script-without-a-process-group), or "
     "whose ranks [train on the same part of the data](ddp.md#one-node-or-several).",
     remedy="The message names the problem. Fix the program or the manifest, then delete and recreate the "
     f"job. {_RESUME}",
@@ -104,10 +104,10 @@ CANNOT_WRITE = groups.FAILED.declare(
     "The checkpoint directory is not writable or has no room for two checkpoints, or a volume in your "
     "template holds the checkpoints of another job (or of an earlier job of this name). A job never silently "
     "resumes from those.",
-    remedy="Give the volume [the size](../advanced/volume-size.md) in the message. To continue the other "
-    "job, set `spec.checkpoint.resumeFrom` to the UID in the message. To start over, choose another "
-    "`spec.checkpoint.path`, or move its checkpoints away. Otherwise check permissions: pods run "
-    "as 65532 with `fsGroup` 65532 unless the template overrides that, and NFS may squash the uid.",
+    remedy="Give the volume [the size](../advanced/checkpoints.md#the-size-of-the-volume) in the message. To "
+    "continue the other job, set `spec.checkpoint.resumeFrom` to the UID in the message. To start over, "
+    "choose another `spec.checkpoint.path`, or move its checkpoints away. Otherwise check permissions: pods "
+    "run as 65532 with `fsGroup` 65532 unless the template overrides that, and NFS may squash the uid.",
 )
 BAD_INPUT = groups.FAILED.declare(
     "BadInput",
@@ -117,8 +117,9 @@ BAD_INPUT = groups.FAILED.declare(
 NO_CHECKPOINT = groups.FAILED.declare(
     "NoCheckpoint",
     "The aggregator exited in the middle of training, and there is no checkpoint: they were stored in the "
-    "pod, deleted, or [not restored](../advanced/restore-a-job.md). With `checkpoint.resumeFrom`: the job "
-    "with that UID has left no checkpoint here. A job never silently restarts from iteration 0.",
+    "pod, deleted, or [not restored](../advanced/start-and-resume.md#restore-from-a-backup). With "
+    "`checkpoint.resumeFrom`: the job with that UID has left no checkpoint here. A job never silently "
+    "restarts from iteration 0.",
     remedy="Give the next job a [volume](../guide/operations.md#checkpoints-and-volumes) instead of an "
     "`emptyDir`. If the checkpoints exist elsewhere, name them in its `checkpoint.from`.",
 )
@@ -140,14 +141,14 @@ DATA_ENDED_EARLY = groups.FAILED.declare(
 TOO_MUCH_LEFT_OUT = groups.FAILED.declare(
     "TooMuchLeftOut",
     "Unreadable examples, and mini-batches that crash their workers or give NaN or infinity, have cost more "
-    "than [`training.maxLeftOut`](../advanced/data-recipes.md#how-much-a-job-may-lose) of the job's "
+    "than [`training.maxLeftOut`](../advanced/data-problems.md#how-much-a-job-may-lose) of the job's "
     "examples. The job has written a checkpoint, but no final model.",
     remedy=f"Repair the data or the program, or raise that field. {_RESUME}",
 )
 WRONG_DATA = groups.FAILED.declare(
     "WrongData",
     "The job is sure that it would not train on the data that the program and the manifest describe. The "
-    "message says [what it has seen](../advanced/data-checks.md#what-fails-a-job). The job has written a "
+    "message says [what it has seen](../advanced/data-problems.md#wrong-data). The job has written a "
     "checkpoint, but no final model.",
     remedy="Follow the message. The last updates have used the wrong data, so start again if they matter.",
 )
@@ -171,7 +172,7 @@ EVALUATION_LOST = groups.FAILED.declare(
     "times, or no worker came to run the final one. It is only a warning if a resumed job cannot read the "
     "parameters that were being evaluated at its checkpoint, and evaluates the checkpoint's own instead.",
     remedy="See in the workers' logs why they were lost, and resume from the checkpoint. For the warning, "
-    "check the object store, or the [size of the volume](../advanced/volume-size.md).",
+    "check the object store, or the [size of the volume](../advanced/checkpoints.md#the-size-of-the-volume).",
     also=[groups.TRAINING_WARNINGS],
 )
 NO_BEST_MODEL = groups.FAILED.declare(

@@ -158,8 +158,9 @@ SAME_MINI_BATCHES = groups.PROGRAM_WARNINGS.declare(
     "SameMiniBatches",
     "Workers seem to train on the same mini-batches, but the job cannot be sure: a `DataLoader` of the "
     "program does not shuffle, or gives them the same labels or indices, or their gradients have the same "
-    "loss and norm. Or the dataset keeps giving [identical mini-batches](../advanced/data-checks.md) within "
-    "one epoch, for example because it ignores its index.",
+    "loss and norm. Or the dataset keeps giving [identical "
+    "mini-batches](../advanced/data-problems.md#wrong-data) within one epoch, for example because it ignores "
+    "its index.",
     remedy="Use `session.batch(dataset)`, or [divide the data by rank](../advanced/coming-from-ddp.md#keep-"
     "your-own-dataloader). Return data that must be read in order as an `IterableDataset`.",
 )
@@ -217,7 +218,7 @@ NO_SIGTERM_HANDLER = groups.PROGRAM_WARNINGS.declare(
 GRACE_PERIOD_TOO_SHORT = groups.PROGRAM_WARNINGS.declare(
     "GracePeriodTooShort",
     "A checkpoint takes longer than [an eviction leaves for "
-    "it](../advanced/checkpoint-interval.md#the-grace-period). Or, in a DDP job, "
+    "it](../advanced/checkpoints.md#the-grace-period). Or, in a DDP job, "
     "`program.savesOnSigterm` is set, but an iteration takes longer than [a stop waits for "
     "it](../advanced/save-on-sigterm.md#when-no-step-ends-in-time). A stop may then lose the steps since the "
     "latest checkpoint.",
@@ -234,7 +235,7 @@ RDMA_UNUSABLE = groups.PROGRAM_WARNINGS.declare(
     "RdmaUnusable",
     "A worker of a DDP job has RDMA devices, but may not open them, lacks the verbs libraries, or may not "
     "lock enough memory. NCCL then uses TCP between the machines, or fails.",
-    remedy="Follow the message; see [RDMA](../advanced/rdma.md#when-the-devices-cannot-be-used).",
+    remedy="Follow the message; see [RDMA](../advanced/gpus.md#when-the-devices-cannot-be-used).",
 )
 OBSERVATION_LIMITED = groups.PROGRAM_WARNINGS.declare(
     "ObservationLimited",

@@ -5,7 +5,7 @@ from backupsync.reasons import groups
 DATA_CHANGED = groups.TRAINING_WARNINGS.declare(
     "DataChanged",
     "The data has changed since the job was stopped, or a sharded stream must be "
-    "[divided again](../advanced/data-shards.md#scaling) for another number of workers. A job fails with "
+    "[divided again](../advanced/streams.md#scaling) for another number of workers. A job fails with "
     "this reason and keeps its checkpoint if [its stream or its kind of data has changed]"
     "(../advanced/streams.md#if-the-stream-has-changed), or if it counts `epochs` and its dataset has "
     "another length. [Other changes](../advanced/start-and-resume.md#resume-with-other-batch-sizes-or-data) "
@@ -18,7 +18,7 @@ DATA_DIFFERS = groups.TRAINING_WARNINGS.declare(
     "DataDiffers",
     "Workers have read different examples as the same mini-batch, or data shards overlap, and the job "
     "[cannot be sure]"
-    "(../advanced/data-checks.md#what-is-only-a-warning) that this is a mistake. If their orders differ, "
+    "(../advanced/data-problems.md#wrong-data) that this is a mistake. If their orders differ, "
     "some examples are seen twice, and some never. The report has no `coverage`.",
     remedy="Give every worker the same data in the same order: seed every shuffle, sort files by name, and "
     "use one version of the volume. It is harmless if a stream samples at random, or only its augmentation "
@@ -27,7 +27,7 @@ DATA_DIFFERS = groups.TRAINING_WARNINGS.declare(
 DATA_LOADING_CHANGED = groups.TRAINING_WARNINGS.declare(
     "DataLoadingChanged",
     "The job has resumed from a checkpoint whose version [read some streams differently](../advanced/"
-    "data-checks.md#jobs-of-earlier-versions). With such a stream, the current epoch repeats some examples "
+    "upgrade.md#streams-of-earlier-versions). With such a stream, the current epoch repeats some examples "
     "and leaves out others.",
     remedy="No action is needed for other data. Otherwise start a new job if every example matters.",
 )
@@ -132,7 +132,7 @@ DATA_SHARD_BEHIND = groups.TRAINING_WARNINGS.declare(
     "A data shard's worker is slow or missing, and the message says why no other has taken it over. If it "
     "cannot move, updates wait for that worker. If it only may not move for balance, it has been trained on "
     "much less than the others, and a job with `epochs` trains on its rest last.",
-    remedy="[Let the data shards move](../advanced/data-shards.md#what-lets-a-data-shard-move), or replace "
+    remedy="[Let the data shards move](../advanced/streams.md#what-lets-a-data-shard-move), or replace "
     "the slow machine.",
 )
 STREAM_READ_AGAIN = groups.TRAINING_WARNINGS.declare(
@@ -227,7 +227,7 @@ FORWARD_NOT_OVERLAPPED = groups.TRAINING_WARNINGS.declare(
 CHECKPOINTS_SLOW = groups.TRAINING_WARNINGS.declare(
     "CheckpointsSlow",
     "Training spends more than 5 % of its time waiting for checkpoints. If they are not "
-    "[written in the background](../advanced/checkpoint-interval.md#checkpoints-in-the-background), the "
+    "[written in the background](../advanced/checkpoints.md#checkpoints-in-the-background), the "
     "message says why.",
     remedy="Raise `checkpoint.everySeconds` or `checkpoint.everyIterations`, or use faster storage.",
 )
@@ -265,7 +265,7 @@ RESUME_ITERATION_USED = groups.TRAINING_WARNINGS.declare(
     "ResumeIterationUsed",
     "An earlier job has already gone back to the iteration in `checkpoint.resumeIteration`. Each value "
     "applies once, so this job continues from the latest checkpoint.",
-    remedy="Remove the field, or [go back there again](../advanced/loss-spikes.md#go-back-there-again).",
+    remedy="Remove the field, or [go back there again](../advanced/start-and-resume.md#go-back-there-again).",
 )
 BEST_MODEL_ABANDONED = groups.TRAINING_WARNINGS.declare(
     "BestModelAbandoned",

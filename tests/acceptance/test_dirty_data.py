@@ -37,7 +37,7 @@ def write(job, program=(), aggregation=(), training=(), processes=1, **args):
 
 
 def write_recipe(job, name, **settings):
-    (recipe,) = (block for block in blocks("docs/advanced/data-recipes.md", "python") if name in block)
+    (recipe,) = (block for block in blocks("docs/advanced/data-problems.md", "python") if name in block)
     (job.directory / "recipe.py").write_text(f"from dirty_data import MyProgram\n{recipe}")
     return write(job, {"entrypoint": f"recipe:{name}"}, **settings)
 

@@ -17,9 +17,10 @@ from backupsync.report.trace_history import History
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("fork_server")]
 
-PAGE = (Path(__file__).parents[2] / "docs" / "advanced" / "loss-spikes.md").read_text(encoding="utf-8")
-(SETTINGS,) = re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)
-LIST, GO_BACK, FORGET, GO_BACK_AGAIN = re.findall(r"(?m)^\$ (.*)", PAGE)
+PAGE = (Path(__file__).parents[2] / "docs" / "advanced" / "start-and-resume.md").read_text(encoding="utf-8")
+(SETTINGS,) = re.findall(r"```yaml\n([^`]*keepEverySeconds[^`]*)```", PAGE)
+SECTION = PAGE[PAGE.index("\n## Go back\n") : PAGE.index("\n## Branch a job\n")]
+LIST, GO_BACK, FORGET, GO_BACK_AGAIN = re.findall(r"(?m)^\$ (.*)", SECTION)
 CHOSEN = 12
 """Stands for the page's iteration 1200."""
 

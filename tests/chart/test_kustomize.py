@@ -1,4 +1,4 @@
-"""The Kustomize configuration of docs/advanced/gitops.md, by a real Kustomize: the one in kubectl."""
+"""The Kustomize configuration of docs/advanced/install-options.md, built by the Kustomize in kubectl."""
 
 import subprocess
 from pathlib import Path

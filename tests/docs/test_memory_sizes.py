@@ -34,7 +34,7 @@ def set_torch_build(monkeypatch, version: str, cuda: str | None) -> None:
 def test_the_complete_manifest_is_the_example_with_the_computed_memory(monkeypatch):
     set_torch_build(monkeypatch, "2.16.0", cuda="13.2")  # the largest build, to suit any image
     page = (ROOT / "docs" / "advanced" / "gpus.md").read_text(encoding="utf-8")
-    (manifest,) = re.findall(r"```yaml\n(apiVersion.*?)```", page, re.DOTALL)
+    (manifest,) = re.findall(r"```yaml\n(apiVersion[^`]*name: finetune[^`]*)```", page)
     job = parse_manifest(manifest)
     example = load_manifest(EXAMPLE).spec
 
@@ -47,7 +47,7 @@ def test_the_complete_manifest_is_the_example_with_the_computed_memory(monkeypat
 
 def test_the_table_of_sizes(monkeypatch):
     monkeypatch.setattr(torch.version, "cuda", None)
-    page = (ROOT / "docs" / "advanced" / "memory.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "advanced" / "shards.md").read_text(encoding="utf-8")
     job = load_manifest(EXAMPLE)
     rows = []
     for million in (25, 82, 124, 350, 1000):

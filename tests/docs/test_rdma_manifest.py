@@ -15,8 +15,9 @@ from backupsync_client.cli.validation import check_job
 from backupsync_operator.render import pod
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "advanced" / "rdma.md").read_text(encoding="utf-8")
-(MANIFEST,) = re.findall(r"```yaml\n(apiVersion.*?)```", PAGE, re.DOTALL)
+PAGE = (ROOT / "docs" / "advanced" / "gpus.md").read_text(encoding="utf-8")
+SECTION = PAGE.partition("\n## InfiniBand and RoCE\n")[2]
+(MANIFEST,) = re.findall(r"```yaml\n(apiVersion.*?)```", SECTION, re.DOTALL)
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ def spec():
 def test_it_is_valid_without_a_warning_and_its_commands_provide_the_script():
     job = parse_manifest(MANIFEST)
     assert check_job(ROOT / "examples" / "rdma.yaml", job) == ([], [])
-    config_map, file = re.findall(r"create configmap (\S+) .*--from-file=(\S+)", PAGE)[0]
+    config_map, file = re.findall(r"create configmap (\S+) .*--from-file=(\S+)", SECTION)[0]
     assert (job.spec.program.config_map, job.spec.program.script) == (config_map, Path(file).name)
     assert f'"{job.spec.program.argv[0]}"' in (ROOT / file).read_text(encoding="utf-8")
 

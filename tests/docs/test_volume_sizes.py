@@ -42,7 +42,7 @@ def with_adamw(checkpoint=None, **training) -> JobSpec:
 
 
 def test_the_default_size_and_the_rule_suit_350_m_parameters_with_adamw_and_a_best_model():
-    page = text_of("docs/advanced/volume-size.md")
+    page = text_of("docs/advanced/checkpoints.md")
     (size,) = re.findall(r"storage: (\d+Gi)", page)
     assert size == VOLUME_SIZE
     (bytes_per_parameter,) = re.findall(r"(\d+) bytes per parameter", page)
@@ -52,7 +52,7 @@ def test_the_default_size_and_the_rule_suit_350_m_parameters_with_adamw_and_a_be
 
 
 def test_the_rule_for_a_moving_average():
-    (bytes_per_parameter,) = re.findall(r"emaDecay`, allow (\d+)", text_of("docs/advanced/volume-size.md"))
+    (bytes_per_parameter,) = re.findall(r"emaDecay`, allow (\d+)", text_of("docs/advanced/checkpoints.md"))
     assert needed(with_adamw(BEST, emaDecay=0.9), PARAMETERS) <= int(bytes_per_parameter) * PARAMETERS
 
 

@@ -1,4 +1,4 @@
-"""How Helm, Flux and Argo CD rate a job's health, using the snippets in docs/advanced/gitops.md."""
+"""How Helm, Flux and Argo CD rate a job's health, by the snippets in docs/advanced/install-options.md."""
 
 import re
 from functools import cache
@@ -8,14 +8,14 @@ import lupa.lua51
 import yaml
 from tools import ROOT
 
-PAGE = ROOT / "docs" / "advanced" / "gitops.md"
+PAGE = ROOT / "docs" / "advanced" / "install-options.md"
 _HEALTH = "resource.customizations.health.backupsync.dev_BackupSyncJob"
 
 
 def blocks(heading: str) -> list[str]:
     """The YAML blocks below a heading of the page."""
-    _, _, rest = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}\n")
-    section, _, _ = rest.partition("\n## ")
+    _, _, rest = PAGE.read_text(encoding="utf-8").partition(f"\n### {heading}\n")
+    section, _, _ = rest.partition("\n##")
     return re.findall(r"^```yaml\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
 
 

@@ -1,6 +1,6 @@
 """Checks that a program's data behaves as a job assumes, such as being the same in every worker.
 
-docs/advanced/data-checks.md explains the checks.
+docs/advanced/data-problems.md#wrong-data explains the checks.
 """
 
 import time

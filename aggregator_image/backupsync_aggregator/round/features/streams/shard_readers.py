@@ -2,7 +2,7 @@
 
 Each data shard has one reader, which is at first the rank with its index. A handover makes the new reader
 seek, and may lose a shuffle buffer, so a data shard moves only if its reader is gone, if another rank has too
-little to read, or if it has fallen behind. docs/advanced/data-shards.md explains the rules to users.
+little to read, or if it has fallen behind. docs/advanced/streams.md#data-shards explains the rules to users.
 """
 
 import math
