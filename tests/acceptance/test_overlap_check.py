@@ -86,6 +86,10 @@ def test_a_read_that_begins_later_finds_the_previous_value_until_the_next_check(
     assert "another result" in warning
 
 
+def test_under_autocast_an_unseen_read_of_a_used_parameter_finds_all_its_bits(jobs):
+    assert not warnings(train_both_ways(jobs, programs.LaterPenaltyInThread, autocast="bfloat16"))
+
+
 def test_a_torch_that_cannot_count_views_is_named_as_the_cause(jobs):
     job = jobs("uncounted")
     train(job, programs.WithoutCountOfViews)

@@ -112,6 +112,17 @@ class LaterInExtension(InExtension):
         return 1.0 if self.net.passes < 5 else value
 
 
+class LaterPenaltyInThread(Plain):
+    """From iteration 5 on, which no check follows, reads a weight's exact value after its layer has run."""
+
+    def loss(self, model, batch):
+        loss = super().loss(model, batch)
+        if model.passes <= 5:
+            return loss
+        with ThreadPoolExecutor(1) as pool:
+            return loss + pool.submit(torch.linalg.norm, model[0].weight).result()
+
+
 class WithoutCountOfViews(Plain):
     """Has a torch like Debian's 2.6."""
 
