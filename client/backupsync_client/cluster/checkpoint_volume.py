@@ -32,8 +32,7 @@ from backupsync_client.retired_jobs import RETIRED_ROLE, as_ddp_job
 CONTAINER: Final = "reader"
 _OPENSHIFT_UID_RANGE: Final = "openshift.io/sa.scc.uid-range"
 _DEADLINE_SECONDS: Final = 3600
-"""The lifetime of the temporary pod that reads a checkpoint volume, so that it exits even if the client is
-killed before it can delete the pod."""
+"""The reader pod's lifetime, so that it exits even if the client is killed before it can delete it."""
 _COPIED_FIELDS: Final = (
     "nodeSelector",
     "tolerations",
@@ -41,8 +40,7 @@ _COPIED_FIELDS: Final = (
     "runtimeClassName",
     "schedulerName",
 )
-"""PodSpec fields that the temporary pod for reading checkpoints copies from the pod that writes them, because
-they affect where the volume can be mounted."""
+"""The reader pod copies these from the writer, because they affect where the volume can be mounted."""
 _READY_SECONDS: Final = 180.0
 EMPTY_DIR_GONE: Final = (
     "its checkpoints were in an emptyDir that was deleted with the aggregator's pod, so the model is gone. "
@@ -54,8 +52,7 @@ _GONE_WITH_SCRIPT: Final = {
     "aggregator": "its aggregator is not running, and the trace was in that pod. This kind of job keeps "
     "its trace only if spec.checkpoint.volumeClaimTemplate has the access mode ReadWriteMany",
 }
-"""Error messages for files that were lost with a pod's emptyDir, by that pod's role. They are used for DDP
-jobs."""
+"""By role, what to say about a DDP job's files that were lost with a pod's emptyDir."""
 FIND_RUNS: Final = f"""
 import os
 def find_runs(root):
@@ -66,11 +63,9 @@ def find_runs(root):
             folders.clear()
     return runs
 """
-"""Python source that is put before the scripts that run in a pod. It defines `find_runs(root)`, which maps
-the UID of each job that has used a checkpoint volume to its directory there."""
+"""Precedes the scripts that run in a pod. `find_runs` maps each run's UID to its directory."""
 ALL: Final = "all"
-"""The value of `backupsync checkpoints --remove` that selects the checkpoints of all earlier jobs with the
-same name, but not those of the current job."""
+"""The value of `checkpoints --remove` that selects every run but the current job's."""
 # Runs in the pod: lists the runs, removes the named ones, and prints JSON. An unknown run or the current
 # job's is rejected before anything is removed.
 RUNS_SCRIPT: Final = (
@@ -150,11 +145,7 @@ def reader_pod(
     writable: bool = False,
     openshift: bool = False,
 ) -> Object:
-    """Return the manifest of a pod that mounts the checkpoints of the custom resource `job` and sleeps.
-
-    The pod is called `name`, and its `image` must have python3. The mount is read-only unless `writable`.
-    With `openshift`, no default user and group IDs are set, because the cluster assigns them.
-    """
+    """Return a pod that mounts the checkpoints of `job` and sleeps. Its `image` must have python3."""
     meta = job["metadata"]
     template, user = _writer(job, place)
     spec: Object = {key: template[key] for key in _COPIED_FIELDS if key in template}
@@ -195,10 +186,7 @@ def reader_pod(
 
 
 def parse_job(job: Object) -> BackupSyncJob:
-    """Parse a custom resource that the API server has already validated.
-
-    A job of a retired kind becomes the DDP job that would have its files in the same place.
-    """
+    """Parse a stored job. One of a retired kind becomes the DDP job with its files in the same place."""
     given = job["metadata"]
     meta = {key: given[key] for key in ("name", "namespace", "annotations") if given.get(key)}
     document = {"apiVersion": job["apiVersion"], "kind": job["kind"], "metadata": meta, "spec": job["spec"]}
@@ -227,10 +215,7 @@ def _container(image: str, mount: Object, security: Object) -> Object:
 
 
 def _volume(job: Object, place: CheckpointLocation) -> tuple[Object, Object]:
-    """Return the `volumes` and `volumeMounts` entries with which a temporary pod reads a job's checkpoints.
-
-    The mount path is the same as in the pod that writes them.
-    """
+    """Return the reader pod's volume and mount, at the same path as in the pod that writes there."""
     if place.kind == "Claim":
         claim = {"claimName": names.claim_name(job["metadata"]["name"])}
         volume = {"name": "checkpoint", "persistentVolumeClaim": claim}
@@ -255,10 +240,7 @@ def _contains(mount: Object, directory: str) -> bool:
 
 
 def owned_by(job: Object) -> dict[str, Any]:
-    """Return the `ownerReferences` metadata that makes the custom resource `job` own a Kubernetes object.
-
-    The result is empty for a deleted job, which has no UID.
-    """
+    """Return the `ownerReferences` metadata for an object of `job`; empty for a deleted job."""
     meta = job["metadata"]
     if not meta.get("uid"):
         return {}
@@ -273,10 +255,7 @@ def owned_by(job: Object) -> dict[str, Any]:
 
 
 def _writer(job: Object, place: CheckpointLocation) -> tuple[Mapping[str, Any], Object]:
-    """Return the PodSpec of the pod that writes a job's checkpoints, and its user and group settings.
-
-    Those are `securityContext` fields such as `runAsUser`. Both are empty dicts for a deleted job.
-    """
+    """Return the PodSpec and the `runAs*` fields of the checkpoints' writer; empty for a deleted job."""
     if not job["spec"]:
         return {}, {}
     parsed = parse_job(job)
@@ -286,10 +265,9 @@ def _writer(job: Object, place: CheckpointLocation) -> tuple[Mapping[str, Any], 
 def retained_volume(
     connection: Connection, name: str, image: str | None
 ) -> tuple[Object, CheckpointLocation, str]:
-    """Find the checkpoint PersistentVolumeClaim that the deleted job `name` has left behind.
+    """Find the claim that a deleted job has left. Raises NotFound without it, or without `image`.
 
-    Returns a minimal object in place of the job, the checkpoints' location, and `image`, which a temporary
-    pod needs to read them. Raises NotFound if there is no such claim, or if `image` is None.
+    Returns a minimal object in place of the job, the checkpoints' location, and `image`.
     """
     namespace = connection.namespace
     claim = claim_name(name)
@@ -321,11 +299,9 @@ def pod_with_checkpoints(
     *,
     writable: bool = False,
 ) -> Iterator[tuple[str, str]]:
-    """Yield the names of a pod and a container in which the job's checkpoints can be read.
+    """Yield the names of a pod and a container that have the job's checkpoints. Raises NotFound.
 
-    That is the pod that writes them while it runs, and otherwise a temporary pod, which is deleted
-    afterwards. The temporary pod runs `image`, by default the aggregator's, and mounts the volume read-only
-    unless `writable`. Raises NotFound if no pod can read them.
+    That is their writer while it runs, and otherwise a temporary pod with `image` or the aggregator's.
     """
     info = job_of(job)
     writer = RETIRED_ROLE if info.retired and place.role == "worker" else place.role
@@ -357,11 +333,7 @@ def pod_with_checkpoints(
 def temporary_reader(
     connection: Connection, job: Object, place: CheckpointLocation, image: str, *, writable: bool = False
 ) -> Iterator[tuple[str, str]]:
-    """Start a pod that mounts a job's checkpoint volume, and yield its name and its container's name.
-
-    Its `image` must have python3, and the mount is read-only unless `writable`. The pod is deleted
-    afterwards, or exits by itself within an hour if the cluster is unreachable.
-    """
+    """Start a `reader_pod`, yield its name and its container's, and delete it afterwards."""
     meta = job["metadata"]
     namespace = meta["namespace"]
     name = f"{meta['name']}-get-model-{secrets.token_hex(3)}"
@@ -385,11 +357,7 @@ def temporary_reader(
 
 
 def _is_openshift(connection: Connection, namespace: str) -> bool:
-    """Whether a namespace's annotations show that OpenShift assigns its pods' user and group IDs.
-
-    Waiting for a rejection would not do, because OpenShift admits an administrator's pod even with the wrong
-    IDs.
-    """
+    """Whether OpenShift assigns the IDs here. It would admit an administrator's pod with wrong ones."""
     try:
         document = connection.request("GET", f"/api/v1/namespaces/{namespace}", f"namespace {namespace}")
     except ClusterError:
@@ -428,11 +396,7 @@ def _await_running(connection: Connection, namespace: str, name: str, what: str)
 
 
 def list_runs(connection: Connection, job: Object, remove: Sequence[str], image: str | None) -> list[Run]:
-    """List the checkpoints of `job` and of earlier jobs with its name, as one `Run` for each job.
-
-    The runs whose UIDs are in `remove` are deleted from the volume. If a temporary pod has to read it, that
-    pod runs `image`, by default the aggregator's. See `Client.checkpoints`.
-    """
+    """List the runs of `job` and of earlier jobs with its name. See `Client.checkpoints`."""
     info = job_of(job)
     place = checkpoint_location(parse_job(job), run_uid(job))
     if place.kind == "Store" and not remove:
@@ -448,11 +412,7 @@ def list_runs(connection: Connection, job: Object, remove: Sequence[str], image:
 
 
 def retained_runs(connection: Connection, name: str, remove: Sequence[str], image: str | None) -> list[Run]:
-    """List the checkpoints on the volume that the deleted job `name` has left, as one `Run` per job.
-
-    The runs whose UIDs are in `remove` are deleted from the volume. A temporary pod with `image` reads it.
-    Raises NotFound if there is no such volume, or if `image` is None.
-    """
+    """Like `list_runs`, for the volume that the deleted job `name` has left."""
     deleted_job, place, image = retained_volume(connection, name, image)
     with temporary_reader(connection, deleted_job, place, image, writable=bool(remove)) as (pod, container):
         return _run_script(connection, (connection.namespace, pod, container), "", remove)

@@ -39,11 +39,9 @@ APPLY_PATCH: Final = "application/apply-patch+yaml"
 """The content type of a server-side apply request. The body may be JSON, which is valid YAML."""
 FIELD_MANAGER: Final = "backupsync-cli"
 UNREACHABLE_SECONDS: Final = 120.0
-"""How long a command that watches a job keeps retrying while the API server or its load balancer does not
-respond."""
+"""How long a command that watches a job retries while the API server does not respond."""
 REFUSED_SECONDS: Final = 20.0
-"""How long to keep retrying when an API server that has answered before returns Forbidden or an unclassified
-error, or says that the CRD is missing. A restarting API server briefly gives such answers."""
+"""The same for Forbidden, an unclassified error or a missing CRD, which a restarting server returns."""
 RETRY_SECONDS: Final = 15.0
 """How long `with_retries` repeats a single request while the API server is unreachable."""
 T = TypeVar("T")
@@ -69,10 +67,7 @@ class Connection:
         self._clock_offset = timedelta()
 
     def now(self) -> datetime:
-        """Return the current time by the API server's clock, which may differ from this machine's.
-
-        The difference is taken from the `Date` header of the latest response to `request`.
-        """
+        """Return the time by the API server's clock, from the `Date` header of its latest response."""
         return datetime.now(UTC) + self._clock_offset
 
     def within(self, namespace: str) -> "Connection":
@@ -116,10 +111,7 @@ class Connection:
     def stream(
         self, path: str, what: str, *, query: Query = (), read_timeout: float | None = None
     ) -> Iterator[Iterator[bytes]]:
-        """Send a GET request, and provide the response as an iterator of lines while it arrives.
-
-        `what` names the object in a ClusterError. `read_timeout` is in seconds.
-        """
+        """Send a GET request, and provide the lines of the response as they arrive."""
         response = self._send("GET", path, query, None, JSON, read_timeout)
         if not 200 <= response.status <= 299:
             with self._translate_errors():
@@ -199,10 +191,7 @@ def _target(path: str, query: Query) -> str:
 
 
 class RetryPolicy:
-    """Decides how long to keep retrying failed requests to the API server.
-
-    The time is counted from the first failure since the last success.
-    """
+    """Decides how long to keep retrying, counted from the first failure since the last success."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -231,10 +220,7 @@ class RetryPolicy:
 
 
 def with_retries(request: Callable[[], T]) -> T:
-    """Call `request`, and retry it for up to `RETRY_SECONDS` while the API server is unreachable.
-
-    The request must be safe to repeat.
-    """
+    """Call `request`, which must be safe to repeat, for up to `RETRY_SECONDS` of an outage."""
     until = time.monotonic() + RETRY_SECONDS
     while True:
         try:

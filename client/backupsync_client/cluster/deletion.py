@@ -64,7 +64,6 @@ def _find_claim(connection: Connection, job: str) -> Object | None:
 
 
 def _creator(claim: Object) -> str | None:
-    """Return the UID of the job for which the operator has created a claim."""
     labels: dict[str, str] = claim["metadata"].get("labels") or {}
     return labels.get(names.UID_LABEL)
 
@@ -132,11 +131,7 @@ def _is_gone(connection: Connection, job: Job) -> bool:
 
 
 def _delete_or_keep_claim(connection: Connection, name: str, uid: str, delete: bool) -> str | None:
-    """Delete a job's checkpoint PersistentVolumeClaim if `delete` is set, and return its name if it stays.
-
-    `name` and `uid` are the job's. Returns None if the claim is deleted, does not exist, or is owned by the
-    job and so will be garbage-collected. A claim that the user may not read is assumed to stay.
-    """
+    """Delete a job's checkpoint claim if asked. Return its name if it stays, or may not be read."""
     claim = names.claim_name(name)
     path = paths.core(connection.namespace, "persistentvolumeclaims", claim)
     what = f"claim {claim}"

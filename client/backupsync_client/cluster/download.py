@@ -160,10 +160,7 @@ class ModelRequest(NamedTuple):
 
 
 def unpack(output: CommandOutput, folder: Path) -> str:
-    """Extract the model or checkpoint that `MODEL_SCRIPT` prints into `folder`, and return its name.
-
-    Raises ClusterError if the command failed or the archive is truncated.
-    """
+    """Extract what `MODEL_SCRIPT` prints into `folder`, and return the model's or checkpoint's name."""
     source_name = output.readline().decode(errors="replace").strip()
     try:
         with tarfile.open(fileobj=output, mode="r|") as archive:
@@ -186,8 +183,7 @@ def unpack(output: CommandOutput, folder: Path) -> str:
 def fetch_intact(download: Callable[[Path, Collection[str]], str], request: ModelRequest) -> list[Path]:
     """Write the files of the newest usable model or checkpoint, and warn about any that were skipped.
 
-    `download` copies the newest one, apart from those with the given names, into a folder. It returns its
-    name, or "" if none is left.
+    `download` copies the newest one without the given names into a folder, and returns its name or "".
     """
     problems: dict[str, str] = {}
     request.out.mkdir(parents=True, exist_ok=True)
@@ -208,10 +204,7 @@ def fetch_intact(download: Callable[[Path, Collection[str]], str], request: Mode
 
 
 def write_model_files(folder: Path, request: ModelRequest) -> list[Path]:
-    """Turn the model or checkpoint that was downloaded to `folder` into verified model files; return them.
-
-    Raises Damaged, or Conflict if that would replace another run's files. Either way, nothing is written.
-    """
+    """Turn the download in `folder` into verified model files. Nothing is written if that fails."""
     names = [BEST] if exists(folder / BEST) else _final_or_extracted(folder, request)
     for name in names:
         read_header(folder / name)
@@ -241,11 +234,7 @@ def _final_or_extracted(folder: Path, request: ModelRequest) -> list[str]:
 
 
 def fetch_stored(place: str, kind: str, request: ModelRequest) -> list[Path]:
-    """Copy a job's model from the object store or local directory `place`, and return the files.
-
-    `kind` is "finished" for the final model, "newest" for the latest checkpoint's, or "best" for the one with
-    the best evaluation. Raises CheckpointError or Conflict.
-    """
+    """Copy a model from an object store or a directory. `kind` is "finished", "newest" or "best"."""
     download = partial(_download_from_store, ObjectStore(place), kind, request)
     for _ in range(_ATTEMPTS - 1):
         try:
@@ -280,11 +269,7 @@ def _download_from_store(
 
 
 def fetch_stored_traces(address: str, out: Path) -> None:
-    """Download a job's trace from the object store at `address` into the file `out`.
-
-    Each of the job's successive aggregators uploads its own trace file when it exits, and these files are
-    concatenated. Raises CheckpointError if there is none.
-    """
+    """Concatenate the trace files that a job's aggregators have uploaded at their exit into `out`."""
     store = ObjectStore(address)
     names = [name for name in store.names() if name.startswith("trace-epoch-")]
     if not names:
@@ -339,10 +324,7 @@ def fetch_model(
 def fetch_retained(
     connection: Connection, name: str, request: ModelRequest, image: str | None, best: bool = False
 ) -> list[Path]:
-    """Download the latest model from the volume that the deleted job `name` has left; return the files.
-
-    A temporary pod with `image` reads the volume. Raises NotFound if there is no such volume, or no `image`.
-    """
+    """Download the latest model from the volume that the deleted job `name` has left."""
     deleted_job, place, image = retained_volume(connection, name, image)
     command = model_command(place.directory, "retained-best" if best else "retained", request)
     with temporary_reader(connection, deleted_job, place, image) as (pod, container):
@@ -366,7 +348,7 @@ def _fetch_from_pod(
 
 
 def fetch_trace(connection: Connection, job: Object, out: Path) -> None:
-    """Download a cluster job's trace (its log of gradients and updates) into the file `out`."""
+    """Download a cluster job's trace into the file `out`."""
     info = job_of(job)
     # A job of a retired kind continued the trace of the job that it resumed.
     uid = resume_uid(job) if info.retired else run_uid(job)

@@ -36,11 +36,10 @@ def list_events(connection: Connection, job: Job) -> list[Event]:
 
 
 def _earlier_pods(events: list[dict[str, Any]], created: datetime) -> set[str]:
-    """Return the uids of pods that belong to an earlier job of this name.
+    """Return the uids of an earlier job's pods, which share names with this job's and still get events.
 
-    They have the names of this job's pods and get events while they are deleted. A pod is an earlier job's if
-    its first event is older than this job, if that event is `Killing` and comes soon after this job's
-    creation, or if a later pod has taken its name.
+    A pod is an earlier job's if its first event is older than this job, if that event is `Killing` and comes
+    soon after this job's creation, or if a later pod has taken its name.
     """
     first_events = {}
     for event in sorted(events, key=_first_seen, reverse=True):
@@ -61,11 +60,7 @@ def _earlier_pods(events: list[dict[str, Any]], created: datetime) -> set[str]:
 
 
 def _first_seen(event: dict[str, Any]) -> tuple[datetime, bool]:
-    """Return a sort key for an Event: when it first occurred, and whether its reason is `Killing`.
-
-    The time is the Event's `creationTimestamp` if it has one. Within one second, a pod's termination sorts
-    last.
-    """
+    """Return a key that sorts events by their first occurrence, and `Killing` last within a second."""
     timestamp = (event.get("metadata") or {}).get("creationTimestamp") or event.get("firstTimestamp")
     is_end = event.get("reason") == "Killing"
     if timestamp:
@@ -74,11 +69,7 @@ def _first_seen(event: dict[str, Any]) -> tuple[datetime, bool]:
 
 
 def belongs_to_job(event: dict[str, object], job: Job) -> bool:
-    """Whether an Event is about this job, one of its pods or its checkpoint PersistentVolumeClaim.
-
-    The job is matched by its UID. Pods and the claim are matched only by name, so they may be those of an
-    earlier job with the same name.
-    """
+    """Whether an event is about this job, or about a pod or claim of any job with its name."""
     involved = event.get("involvedObject")
     if not isinstance(involved, dict):
         return False

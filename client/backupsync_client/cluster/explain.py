@@ -26,19 +26,15 @@ from backupsync_client.job_types import Job
 
 LEASE_LABEL: Final = "app.kubernetes.io/name=backupsync"
 _FIRST_RECONCILE_SECONDS: Final = 15.0
-"""How long a new job may wait for its first reconcile before the user is warned that no operator manages
-it."""
+"""How long a new job may wait for its first reconcile before a warning that no operator manages it."""
 _DEFAULT_LEASE_SECONDS: Final = 15.0
-"""The duration assumed for an operator's Lease that states none. It is the default of the Helm chart's
-`operator.leaseSeconds`."""
+"""The default of the chart's `operator.leaseSeconds`, for a Lease that states no duration."""
 _OLD_STATUS_SECONDS: Final = 30.0
-"""The age above which `explain` warns that a training job's status is old, unless the operators' Leases show
-that they are running. With the Helm chart's defaults, it covers one expiry of a Lease and one missed progress
-update."""
+"""A training job's status is old after one expiry of a Lease and one missed progress update."""
 _STALE_STATUS_SECONDS: Final = 300.0
-"""The age of a training job's status above which its operator is reported as not running, unless an
-operator's Lease is seen to be held. An operator writes a job's progress every ten seconds, or less often if
-there are many jobs."""
+"""At this age of the status, the operator counts as down unless a Lease is held. It writes a job's progress
+every ten seconds, or less often if there are many jobs.
+"""
 _HINT: Final = f"kubectl get pods -A -l {names.OPERATOR_SELECTOR}"
 
 
@@ -59,10 +55,7 @@ class Lease(NamedTuple):
 
 
 def list_leases(connection: Connection, namespace: str = "") -> list[Lease] | None:
-    """Return the Leases of all operators, or None if there are none or they cannot be read.
-
-    A user who may not list all Leases may still see that of an operator in the job's `namespace`.
-    """
+    """Return the Leases of all operators, or at least those in `namespace`; None if none can be read."""
     for path in (paths.leases(), paths.leases(namespace or connection.namespace)):
         try:
             listing = connection.request("GET", path, "leases", query=(("labelSelector", LEASE_LABEL),))
@@ -104,10 +97,7 @@ def _operator_problem(job: Job, leases: Sequence[Lease] | None, now: datetime) -
 
 
 def _was_updated_after(job: Job, lease: Lease) -> bool:
-    """Whether the job's status was updated after an operator's `lease` expired.
-
-    If so, the job is managed by another operator, whose Lease the user cannot see.
-    """
+    """Whether the status was updated after `lease` expired, and so by an operator that is not seen."""
     updated_at = job.progress.last_update_time if job.progress is not None else None
     if updated_at is None or lease.renewed is None:
         return False
@@ -115,21 +105,14 @@ def _was_updated_after(job: Job, lease: Lease) -> bool:
 
 
 def _last_update_while_training(job: Job) -> datetime | None:
-    """Return when the operator last wrote the job's progress, or None unless the job is training.
-
-    Only the status of a training job keeps changing, so only its age says anything about the operator.
-    """
+    """Return when the progress was last written; None unless the job trains, as only then it changes."""
     ready = job.condition("Ready")
     trains = job.state == "Running" and ready is not None and ready.status == "True"
     return job.progress.last_update_time if trains and job.progress is not None else None
 
 
 def _age_warning(job: Job, leases: Sequence[Lease] | None, now: datetime) -> str:
-    """Return a warning that a training job's status is old, which suggests that its operator is down.
-
-    Returns "" if the job is not training, if its status is recent, or if the Leases show that every operator
-    is running.
-    """
+    """Return a warning if a training job's status is old and an operator may be down; else ""."""
     updated_at = _last_update_while_training(job)
     if updated_at is None or (leases and all(lease.active(now) for lease in leases)):
         return ""
@@ -155,11 +138,7 @@ def _parse_lease(document: dict[str, Any]) -> Lease:
 
 
 def read_details(connection: Connection, job: Job, flags: str = "--cluster") -> JobDetails:
-    """Collect what `backupsync explain` shows of a job: its status, operator, pod problems and events.
-
-    If the user may not read pods or events, a note says so. `flags` are the CLI options that the commands
-    suggested to the user need to find the job.
-    """
+    """Collect what `explain` shows. `flags` are the options that suggested commands need for the job."""
     details = status_details(job, connection.now(), list_leases(connection, job.namespace))
     notes = []
     events = []
@@ -176,10 +155,7 @@ def read_details(connection: Connection, job: Job, flags: str = "--cluster") -> 
 
 
 def status_details(job: Job, now: datetime, leases: Sequence[Lease] | None = None) -> JobDetails:
-    """Build what `backupsync explain` shows of a job from its status and the operators' Leases alone.
-
-    The result has no pod problems or events, but has a warning if no operator seems to manage the job.
-    """
+    """Build what `explain` shows from the status and the Leases alone, without pods or events."""
     details = JobDetails(job=job, now=now, flags="--cluster")
     if problem := _operator_problem(job, leases, now):
         return structs.replace(

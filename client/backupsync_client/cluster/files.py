@@ -127,11 +127,7 @@ def read_files(
     *,
     overwrite: bool = False,
 ) -> list[File]:
-    """Return the files on the volume of job `name`, and download them into `out` unless it is None.
-
-    `paths` selects files or directories by relative path or glob pattern; if it is empty, all are selected.
-    `image` overrides the image of the temporary pod that mounts the volume, if one is needed.
-    """
+    """Return a job's files that match `paths` (all if empty), and download them into any `out`."""
     workers = _waiting_workers(connection, name)
     request = _Request(paths, out, overwrite, bool(workers))
     if not workers:
@@ -191,7 +187,7 @@ def _read(connection: Connection, source: _Source, request: _Request, prefix: st
 
 
 def _merge(on_volume: list[File], apart: list[File], request: _Request, run: str | None) -> list[File]:
-    """Move the files of waiting workers out of their own directories, as the copy to the volume would have.
+    """Move the files of waiting workers out of their own directories, as the copy to the volume would.
 
     A file stays `apart` if its name is taken, and is dropped if an equal file has taken it.
     """
@@ -226,10 +222,7 @@ def _is_running(connection: Connection, job: str, name: str) -> bool:
 
 @contextmanager
 def _volume(connection: Connection, name: str, image: str | None) -> Iterator[_Source]:
-    """Yield the place at which to read the files on a job's volume.
-
-    `image` overrides the image of the temporary pod that mounts the volume, if one is needed.
-    """
+    """Yield the place at which to read the files on a job's volume."""
     if (job := find_job(connection, name)) is None:
         deleted_job, place, image = retained_volume(connection, name, image)
         with temporary_reader(connection, deleted_job, place, image) as (pod, container):
@@ -245,11 +238,9 @@ def _volume(connection: Connection, name: str, image: str | None) -> Iterator[_S
 def receive(
     stream: IO[bytes], out: Path | None, run: str | None = None, *, overwrite: bool = False, prefix: str = ""
 ) -> Iterator[File]:
-    """Parse the stream of files that `FILES_SCRIPT` sends from a pod, and yield an entry for each.
+    """Yield the files that `FILES_SCRIPT` sends, and save them below `out`; None means a listing.
 
-    Each file is saved below `out`. If `out` is None, the stream is only a listing, without contents.
-    `run` is the UID of the files' run, by default the one after which their directory is named.
-    `prefix` is put before each path.
+    `run` defaults to the one after which their directory is named. `prefix` is put before each path.
     """
     saver = None if out is None else _FileSaver(out, overwrite)
     written: dict[str, list[str]] = defaultdict(list)
@@ -304,11 +295,7 @@ class _FileSaver:
         self._created: list[Path] = []
 
     def save(self, stream: IO[bytes], file: File, run: str | None) -> File:
-        """Save the next file, and return its entry. An existing one is replaced once the new one is complete.
-
-        Raises Conflict if that is not from `run`. The files that this download has added are then removed,
-        so that the directory does not mix two runs.
-        """
+        """Save the next file. One from the same `run` is replaced once the new one is complete."""
         target = self._out / _checked_path(file)
         part = target.with_name(f".backupsync-{os.getpid()}")
         try:
@@ -322,6 +309,7 @@ class _FileSaver:
             finally:
                 part.unlink(missing_ok=True)
         except Conflict:
+            # The directory must not mix two runs.
             for created in self._created:
                 created.unlink(missing_ok=True)
             raise

@@ -48,11 +48,7 @@ class Selection(Struct, frozen=True, kw_only=True):
         return self.role in (None, replica.role) and (self.rank is None or self.rank == replica.rank)
 
     def attempts_to_search(self, wanted: int) -> range:
-        """Return the attempts (restart generations) to look for in a pod's log, latest first.
-
-        That is only `wanted`, unless this selection asks for the previous log (`--previous`). Then all
-        earlier attempts follow, because a restart can skip a number.
-        """
+        """Return `wanted`, and with `--previous` all earlier attempts, as a restart can skip a number."""
         earliest = 1 if self.previous else wanted
         return range(wanted, earliest - 1, -1)
 
@@ -64,10 +60,7 @@ class Selection(Struct, frozen=True, kw_only=True):
 
 
 def latest_attempt(job: Job) -> int:
-    """Return a DDP job's current attempt: the number of its latest start, which all workers share.
-
-    Returns 0 before the first start, and for a job that is not a DDP job.
-    """
+    """Return the attempt that all workers of a DDP job share; 0 before it starts, or for another job."""
     return max((member.attempt for member in job.ranks), default=0) if job.ddp else 0
 
 
@@ -80,10 +73,7 @@ def _wanted_attempt(job: Job, selection: Selection) -> int:
 def select_pods(
     pods: list[tuple[ReplicaId, Pod]], selection: Selection, job: Job | None = None
 ) -> list[tuple[ReplicaId, Pod]]:
-    """Pick the pods whose logs `selection` asks for: at most one per role and rank, by default the latest.
-
-    `pods` must be sorted by role and rank, with each pod before its replacement.
-    """
+    """Pick at most one of the sorted `pods` per role and rank, by default the latest."""
     ranks: dict[Key, list[tuple[ReplicaId, Pod]]] = {}
     for replica, pod in pods:
         if selection.matches(replica):
@@ -104,10 +94,7 @@ def select_pods(
 def _select_ddp_pod(
     pods: list[tuple[ReplicaId, Pod]], selection: Selection, job: Job
 ) -> list[tuple[ReplicaId, Pod]]:
-    """Of one DDP worker's pods, return the one that may have the log of the selected attempt, or [].
-
-    An attempt is one start of the job's ranks. A pod can run several, because ranks can restart inside it.
-    """
+    """Of one DDP worker's pods, return the one that may have the selected attempt's log, or []."""
     wanted = _wanted_attempt(job, selection)
     if wanted >= latest_attempt(job):
         names = {member.pod for member in job.ranks if member.attempt == wanted}
@@ -123,27 +110,20 @@ def pods_to_follow(
     followed: Mapping[Key, int],
     job: Job | None = None,
 ) -> list[tuple[ReplicaId, Pod]]:
-    """Return the pods whose logs `logs --follow` should now start to stream.
-
-    `followed` has, for each role and rank, the latest attempt (pod generation) that is already streamed. A
-    rank that is not in it gets its selected pod, and the others get any later pods. A DDP worker's
-    replacement is followed only once it has taken over, because it may be cancelled.
-    """
+    """Return the pods to start streaming, given the latest attempt that is `followed` for each rank."""
     selected = select_pods(pods, selection, job)
     first = [item for item in selected if _key(item[0]) not in followed]
     if selection.attempt is not None:
         return first
     if job is not None and latest_attempt(job):
+        # A DDP worker's replacement is followed only once it has taken over, because it may be cancelled.
         pods = [item for item in pods if item[0].role != "worker" or item in selected]
     later = [(r, p) for r, p in pods if selection.matches(r) and r.attempt > followed.get(_key(r), r.attempt)]
     return first + later
 
 
 def read_logs(connection: Connection, job: Job, selection: Selection) -> Iterator[LogLine]:
-    """Yield the existing log lines, merged by time. Raises NotFound if there are none.
-
-    Merging needs one connection per pod, so more than `MAX_FOLLOWED` pods are read one after another.
-    """
+    """Yield the existing log lines, merged by time. Raises NotFound if there are none."""
     pods = list_pods(connection, job.namespace, job.name, job.uid)
     readable = []
     for replica, pod in select_pods(pods, selection, job):
@@ -151,6 +131,7 @@ def read_logs(connection: Connection, job: Job, selection: Selection) -> Iterato
             readable.append((replica, pod, attempt))
     if not readable:
         raise NotFound(_no_log_message(job, pods, selection))
+    # Merging needs one connection per pod, so more pods are read one after another.
     group_size = len(readable) if len(readable) <= MAX_FOLLOWED else 1
     for first in range(0, len(readable), group_size):
         yield from _merged(connection, readable[first : first + group_size])
@@ -159,11 +140,7 @@ def read_logs(connection: Connection, job: Job, selection: Selection) -> Iterato
 def _shown_attempt(
     connection: Connection, job: Job, selection: Selection, replica: ReplicaId, pod: Pod
 ) -> int:
-    """Return the attempt (restart generation) whose lines to show from a pod's log.
-
-    Returns 0 if the pod did not run the attempt that `selection` asks for. A DDP worker's ranks can restart
-    inside their pod, so its log may hold several attempts, and is read to find out which.
-    """
+    """Return the attempt whose lines to show from a pod's log; 0 if it did not run the selected one."""
     wanted = _wanted_attempt(job, selection)
     if replica.role != "worker" or not latest_attempt(job) or replica.attempt == wanted:
         return replica.attempt
@@ -184,19 +161,13 @@ def last_line(connection: Connection, replica: ReplicaId, pod: Pod) -> str:
 
 
 def _container(replica: ReplicaId, pod: Pod) -> str:
-    """Return the name of the container whose log to read, or "" if none has started.
-
-    That is the pod's main container, or until that starts, its latest init container.
-    """
+    """Return the main container, or until that starts the latest init container; "" if none started."""
     state = state_of(replica, pod)
     return replica.role if state.started else state.init
 
 
 def _merged(connection: Connection, pods: list[tuple[ReplicaId, Pod, int]]) -> Iterator[LogLine]:
-    """Yield the log lines of several pods in the order of their timestamps.
-
-    Each entry of `pods` ends with the attempt (restart generation) whose lines are wanted.
-    """
+    """Yield the lines of the given attempt of each pod, in the order of their timestamps."""
     with ExitStack() as stack:
         logs = []
         for replica, pod, attempt in pods:
@@ -229,16 +200,12 @@ class _Follower:
         self._readers: list[threading.Thread] = []
         self._followed: dict[Key, int] = {}
         self._latest: dict[str, tuple[ReplicaId, Pod]] = {}
-        """The job's pods by name, as last listed. The dict is replaced as a whole, so the threads that read
-        the logs need no lock."""
+        """The pods by name. The dict is replaced as a whole, so the reading threads need no lock."""
         self._stopping = threading.Event()
         self._retry = RetryPolicy()
 
     def stop(self) -> None:
-        """Tell the threads that read the pods' logs to stop.
-
-        They are daemons, and exit at their next line.
-        """
+        """Tell the reading threads to stop. They are daemons, and exit at their next line."""
         self._stopping.set()
 
     def lines(self) -> Iterator[LogLine]:
@@ -276,10 +243,7 @@ class _Follower:
         return over or (self._selection.attempt is not None and bool(self._followed))
 
     def _poll_for_end(self) -> bool:
-        """Read the job again, and return whether it has ended or was deleted.
-
-        Call this before listing the job's pods, so that a pod that starts just before the end is not missed.
-        """
+        """Whether the job has ended. Call this before listing pods, so that no late pod is missed."""
         if (document := find_job(self._connection, self._job.name)) is None:
             return True
         current = job_of(document)
@@ -327,10 +291,7 @@ class _Follower:
             self._lines.put(error)
 
     def _first_attempt(self, replica: ReplicaId, pod: Pod) -> int:
-        """Return the earliest attempt (restart generation) whose lines to show when following a pod's log.
-
-        The log of a DDP worker can span several attempts.
-        """
+        """Return the earliest attempt whose lines to show when following a pod's log."""
         if self._selection.attempt is not None:
             return self._selection.attempt
         return _shown_attempt(self._connection, self._job, self._selection, replica, pod) or replica.attempt
@@ -342,10 +303,7 @@ class _Follower:
     def _read_stream(
         self, replica: ReplicaId, pod: Pod, last_line: LogLine | None, first_attempt: int
     ) -> LogLine | None:
-        """Queue a pod's log lines after `last_line` until the connection ends, and return the last one read.
-
-        Lines from attempts (restart generations) before `first_attempt` are skipped.
-        """
+        """Queue a pod's lines after `last_line` until the connection ends, and return the last one."""
         since = "" if last_line is None else last_line.time
         attempt = replica.attempt if last_line is None else last_line.attempt
         follow = state_of(replica, pod).started  # init containers are polled: a native sidecar never ends
@@ -385,11 +343,7 @@ def _log(
 
 
 def _lines(replica: ReplicaId, pod: Pod, stream: Iterator[bytes], attempt: int = 0) -> Iterator[LogLine]:
-    """Parse a pod's timestamped log into LogLines, each labelled with its attempt (restart generation).
-
-    The label starts at `attempt`, or if that is 0 at the attempt for which the pod was created. It rises at
-    each line that marks a restart of a DDP worker inside the pod.
-    """
+    """Parse a pod's timestamped log, which begins in `attempt`, by default the pod's first."""
     init = state_of(replica, pod).init
     attempt = attempt or replica.attempt
     for raw in stream:

@@ -14,10 +14,7 @@ _REMEDY: Final = (
 
 
 def outdated_model_warning(model: Path, job_iteration: int, *, is_running: bool) -> str:
-    """Return a warning if a downloaded model is untrained or older than its job's progress, or else "".
-
-    `job_iteration` is the iteration in the job's status, which may lag, or 0 if that is unknown.
-    """
+    """Return a warning if a downloaded model is untrained or older than its job's progress; else ""."""
     iteration = model_iteration(model)
     if iteration is None:
         return ""
@@ -38,10 +35,7 @@ def outdated_model_warning(model: Path, job_iteration: int, *, is_running: bool)
 
 
 def better_model_note(model: Path, best: Best | None) -> str:
-    """Return a note that `get-model --best` would download a better model than the file `model`; or "".
-
-    `best` describes the job's best evaluation, and is None if the job has recorded none.
-    """
+    """Return a note if `get-model --best` would download a better model than `model`; else ""."""
     if best is None or model.name == BEST or model_iteration(model) == best.iteration:
         return ""
     return f"note: this is the job's last model; add --best for its best one ({best})"

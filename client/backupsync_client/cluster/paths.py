@@ -14,10 +14,7 @@ def jobs(namespace: str | None, name: str = "", sub: str = "") -> str:
 
 
 def core(namespace: str | None, plural: str, name: str = "", sub: str = "") -> str:
-    """Path of the core resources `plural`, such as pods, of the one called `name`, or of its subresource.
-
-    `namespace` is None for all namespaces, or for a cluster-scoped resource.
-    """
+    """Path of core resources such as pods (None: of all namespaces), of one, or of its subresource."""
     return _path("/api/v1", namespace, plural, name, sub)
 
 
@@ -27,10 +24,7 @@ def leases(namespace: str | None = None, name: str = "") -> str:
 
 
 def of_kind(api_version: str, plural: str, namespace: str | None, name: str) -> str:
-    """Path of an object of any kind, given its plural from API discovery.
-
-    `namespace` is None for a cluster-scoped object.
-    """
+    """Path of an object of any kind; `namespace` is None for a cluster-scoped one."""
     return _path(discovery(api_version), namespace, plural, name, "")
 
 

@@ -13,8 +13,7 @@ _STDIN: Final = 0
 _STDOUT: Final = 1
 _STDERR: Final = 2
 _ERROR: Final = 3
-"""The channel on which a pod's exec WebSocket reports the command's exit status. In the subprotocol
-v4.channel.k8s.io, the first byte of each frame is its channel."""
+"""The channel of the exit status. In v4.channel.k8s.io, the first byte of each frame is its channel."""
 
 
 class CommandOutput(io.RawIOBase):
@@ -57,10 +56,7 @@ class CommandOutput(io.RawIOBase):
         return len(taken)
 
     def send(self, data: bytes) -> None:
-        """Write to the command's stdin. Raises ClusterError.
-
-        The exec protocol cannot close stdin, so the command never sees the end of its input.
-        """
+        """Write to the command's stdin, which the exec protocol cannot close. Raises ClusterError."""
         from websocket import WebSocketException  # noqa: PLC0415
 
         try:

@@ -39,15 +39,11 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """IP address of the pod."""
     port: int
     labels: dict[str, str]
-    """The Prometheus target labels: namespace, job_name, pod and role. A worker also has rank, and attempt, a
-    number that rises with each replacement of its pod."""
+    """The Prometheus target labels: namespace, job_name, pod and role, and a worker's rank and attempt."""
 
 
 def list_pods(connection: Connection, namespace: str, job: str, uid: str = "") -> list[tuple[ReplicaId, Pod]]:
-    """Return a job's pods, sorted by role and rank, with each pod before its replacement.
-
-    `uid` excludes older jobs with the same name.
-    """
+    """Return a job's pods by role, rank and attempt. `uid` excludes older jobs with the same name."""
     uid_selector = f",{names.UID_LABEL}={uid}" if uid else ""
     query = (("labelSelector", f"{names.JOB_LABEL}={job},{names.ROLE_LABEL}{uid_selector}"),)
     listing = connection.request("GET", paths.core(namespace, "pods"), f"pods of job {job}", query=query)
@@ -85,10 +81,7 @@ def is_running(replica: ReplicaId, pod: Pod) -> bool:
 
 
 def endpoints_of(pods: list[tuple[ReplicaId, Pod]]) -> list[Endpoint]:
-    """Return the /metrics endpoints of the running worker and aggregator pods.
-
-    Pods of other roles, such as parameter server shards, have none: the aggregator serves their metrics.
-    """
+    """Return the endpoints of the running workers and aggregator, which also serves the shards' metrics."""
     endpoints = []
     for replica, pod in pods:
         address = (pod.get("status") or {}).get("podIP")

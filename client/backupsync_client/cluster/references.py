@@ -58,10 +58,9 @@ def references_of(job: Object) -> Iterator[Reference]:
 def check_references(
     connection: Connection, job: Object, others: Sequence[Object], required: Sequence[Reference]
 ) -> list[str]:
-    """Check that the Secrets, PersistentVolumeClaims and ConfigMap that a job's pods use exist.
+    """Check that the objects which a job's pods use exist, or are among the `others` created with it.
 
-    Raises NotFound if one in `required` is missing. Any other missing object only adds to the returned
-    warnings, because it may be created later. `others` are the objects that are created along with the job.
+    Raises NotFound for one in `required`. Any other only adds a warning, because it may be created later.
     """
     references = list(references_of(job))
     if config_map := value_at(job, "spec", "program", "configMap"):

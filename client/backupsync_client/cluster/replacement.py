@@ -33,14 +33,12 @@ from backupsync_client.job_types import Job
 from backupsync_client.retired_jobs import refusal
 
 _REPLACED_RUN: Final = f"{names.GROUP}/replaced-run"
-"""An annotation on the checkpoint PersistentVolumeClaim that names a script's working directory while `submit
---replace` swaps the jobs. If the command is interrupted, the next one still finds the directory."""
+"""Names a script's working directory on the claim, so that an interrupted `submit --replace` finds it."""
 _DRY_RUN: Final = (("dryRun", "All"),)
 _DELETION_SECONDS: Final = 300
 """How long `submit --replace` and `--resume` wait until the job that they replace and its pods are gone."""
 _POD_EXIT_SECONDS: Final = 120.0
-"""Extra time, beyond `runPolicy.suspendGraceSeconds`, that `submit --replace` and `--resume` wait for a job
-that is being suspended. A suspension is complete only once its pods have exited."""
+"""How much longer than `runPolicy.suspendGraceSeconds` to wait for a suspended job's pods to exit."""
 
 
 def replace_job(
@@ -51,14 +49,10 @@ def replace_job(
     resume: bool = False,
     on_wait: Callable[[str], object] | None = None,
 ) -> tuple[Job, str]:
-    """Create a job in place of a stopped one with the same name, for `submit --replace` or `--resume`.
+    """Create a job in place of a stopped one; return it and any sentence about the earlier job's files.
 
-    With `resume`, the new job continues from the earlier one's checkpoints. The earlier job, if any, is
-    deleted only once the new one is known to be valid. `progress` is told how the project's upload advances.
-
-    Returns the new job, and a sentence about the earlier job's files, which may be empty. Raises Conflict if
-    the earlier job has not stopped, unless it is being suspended: `on_wait` is then called with a message,
-    and the suspension is awaited.
+    The earlier job is deleted only once the new one is known to be valid. If it is being suspended, `on_wait`
+    gets a message and that is awaited. Raises Conflict if it has not stopped otherwise.
     """
     connection = connection.within(submission.job["metadata"]["namespace"])
     option = "--resume" if resume else "--replace"
@@ -105,11 +99,7 @@ def replace_job(
 def _stopped_job(
     connection: Connection, name: str, option: str, on_wait: Callable[[str], object] | None
 ) -> Object | None:
-    """Return the finished or suspended job with this name, which is to be replaced; None if there is none.
-
-    If the job is being suspended, this waits for that. Raises Conflict for any other job that has not
-    stopped. `option` is `--replace` or `--resume`, for messages.
-    """
+    """Return the job to replace, if any, once it has stopped. `option` is for messages."""
     job = find_job(connection, name)
     if job is not None and job_of(job).retired:
         _require_replaceable(job_of(job), option)
@@ -175,11 +165,7 @@ def _is_being_suspended(job: Job) -> bool:
 def _wait_for_suspension(
     connection: Connection, job: Object, option: str, on_wait: Callable[[str], object] | None
 ) -> None:
-    """Wait until the job is suspended, or no longer can be. Raises TimedOut.
-
-    `on_wait` is first called with a message for the user. `option` is `--replace` or `--resume`, for the
-    error.
-    """
+    """Wait until the job is suspended, or no longer can be. Raises TimedOut."""
     name = job["metadata"]["name"]
     seconds = parse_job(job).spec.run_policy.suspend_grace_seconds + _POD_EXIT_SECONDS
     if on_wait is not None:
@@ -205,10 +191,7 @@ def _require_stopped(job: Job, option: str) -> None:
 
 
 def _require_own_checkpoints(earlier: Object, new: Object) -> None:
-    """Raise Conflict if the `new` job, which starts over, would use the `earlier` job's checkpoint directory.
-
-    Its aggregator would fail on finding another job's checkpoints there.
-    """
+    """Raise Conflict if the `new` job would start over in the `earlier` one's checkpoints, and fail."""
     before = checkpoint_location(parse_job(earlier), run_uid(earlier))
     progress = job_of(earlier).progress
     has_checkpoints = before.role == "aggregator" and before.durable and progress and progress.iteration
@@ -220,11 +203,7 @@ def _require_own_checkpoints(earlier: Object, new: Object) -> None:
 
 
 def _earlier_directory(earlier: Object | None, claim: Object) -> str | None:
-    """Return the name of the replaced job's working directory on its checkpoint volume, or None.
-
-    Only a DDP job has one. If the job is already deleted, an annotation of
-    `claim` may name it.
-    """
+    """Return the name of a replaced DDP job's working directory on its volume, or None."""
     if earlier is None:
         return (claim["metadata"].get("annotations") or {}).get(_REPLACED_RUN)
     job = parse_job(earlier)
@@ -232,11 +211,7 @@ def _earlier_directory(earlier: Object | None, claim: Object) -> str | None:
 
 
 def _require_usable_claim(connection: Connection, submission: Submission, claim: Object, option: str) -> None:
-    """Raise Conflict if the existing checkpoint PersistentVolumeClaim does not suit the new job.
-
-    It may lack an access mode, or be too small and not expandable. The operator would then not start the job.
-    `option` is `--replace` or `--resume`, for the message.
-    """
+    """Raise Conflict if the operator would not start the new job on the existing claim."""
     job = submitted_job(submission.job)
     if checkpoint_location(job, "").kind != "Claim":
         return
@@ -265,10 +240,7 @@ def _require_usable_claim(connection: Connection, submission: Submission, claim:
 
 
 def _in_directory(submission: Submission, run: str) -> Submission:
-    """Return the submission with `checkpoint.runDirectory` set to `run`, a replaced job's directory.
-
-    It is unchanged unless it is a DDP job whose working directory is on its PersistentVolumeClaim.
-    """
+    """Set `checkpoint.runDirectory` to `run`, if this is a DDP job that works on its claim."""
     job = submitted_job(submission.job)
     if checkpoint_location(job, "").kind != "Claim" or not job.spec.is_ddp:
         return submission

@@ -19,10 +19,9 @@ from backupsync_client.cluster.types import job_of
 
 
 def resuming(submission: Submission, earlier: Object | None, claim: Object | None) -> Submission:
-    """Return the submission, changed to resume from the checkpoints of the earlier job with its name.
+    """Make the submission resume from the `earlier` job, which is None if it was deleted.
 
-    `earlier` is that job, or None if it was deleted, and `claim` is its checkpoint PersistentVolumeClaim, if
-    any. If that job has not trained, nothing is changed. Raises BackupSyncError if it cannot be resumed.
+    If that job has not trained, nothing is changed. Raises BackupSyncError if it cannot be resumed.
     """
     named_uid = submitted_job(submission.job).spec.checkpoint.resume_from
     if earlier is not None and named_uid in (None, resume_uid(earlier)):
@@ -35,10 +34,7 @@ def resuming(submission: Submission, earlier: Object | None, claim: Object | Non
 
 
 def with_checkpoint_fields(submission: Submission, fields: dict[str, str | None]) -> Submission:
-    """Return the submission with `fields` added to `spec.checkpoint`.
-
-    Empty values are skipped, and so are fields that the manifest already sets.
-    """
+    """Add the `fields` to `spec.checkpoint` that are not empty, and that the manifest does not set."""
     spec = submission.job["spec"]
     checkpoint = dict(spec.get("checkpoint") or {})
     for name, value in fields.items():
@@ -48,11 +44,7 @@ def with_checkpoint_fields(submission: Submission, fields: dict[str, str | None]
 
 
 def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
-    """Return the submission, changed to resume the job `earlier`, which still exists on the cluster.
-
-    Raises BackupSyncError if that job kept no checkpoints, or if the new manifest changes their location or a
-    setting that must stay the same, as a local `run --resume` does.
-    """
+    """Make the submission resume `earlier`, with the same checks as a local `run --resume`."""
     progress = job_of(earlier).progress
     has_trained = bool(progress and progress.iteration)
     # A job that has not started has recorded no defaults, such as its volume.
@@ -81,22 +73,15 @@ def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
 
 
 def _settings_of(before: JobSpec, wanted: JobSpec) -> FixedSettings:
-    """Return the settings of the earlier job `before` with which the `wanted` ones are compared.
-
-    If that job was itself resumed, its manifest need not name the starting weights. Only the checkpoint then
-    knows them, so the aggregator compares those.
-    """
+    """Return the settings of the earlier job `before` with which the `wanted` ones are compared."""
     if before.checkpoint.resume_from:
+        # Only the checkpoint of a resumed job knows its starting weights, so the aggregator compares those.
         return structs.replace(FixedSettings.of(before), init_from=wanted.training.init_from)
     return FixedSettings.of(before, describe_source(before))
 
 
 def _fields_of_deleted_job(submission: Submission, claim: Object | None) -> dict[str, str | None]:
-    """Return the `spec.checkpoint` fields, such as `resumeFrom`, with which a deleted job is resumed.
-
-    They are read from its object store, or from the annotations of `claim`, its PersistentVolumeClaim. A DDP
-    job on a volume of its pod template needs none. Raises NotFound if the deleted job's UID cannot be found.
-    """
+    """Return the `spec.checkpoint` fields with which a deleted job is resumed. Raises NotFound."""
     job = submitted_job(submission.job)
     place = checkpoint_location(job, "")
     missing = f"--resume: job {submission.name} does not exist"
@@ -128,10 +113,7 @@ def _fields_of_deleted_job(submission: Submission, claim: Object | None) -> dict
 
 
 def _uid_in_store(address: str, missing: str) -> str:
-    """Return the UID of the job that wrote the checkpoints in the object store at `address`.
-
-    Raises NotFound, with a message that begins with `missing`, if there are none or they cannot be read.
-    """
+    """Return the UID of the run in an object store. Raises NotFound, which begins with `missing`."""
     try:
         store = ObjectStore(address)
         epoch = highest_claim(name.rpartition("/")[2] for name in store.names(CLAIMS))

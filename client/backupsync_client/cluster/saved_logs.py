@@ -24,10 +24,7 @@ for path in filter(os.path.exists, sys.argv[1:]):
 
 
 def read_worker_log(connection: Connection, job: Job, rank: int, selection: Selection) -> Iterator[LogLine]:
-    """Yield a DDP worker's log for one attempt (one start of its ranks), from its pod or the job's volume.
-
-    Raises NotFound if neither has it.
-    """
+    """Yield one attempt's log of a DDP worker, from its pod or the job's volume. Raises NotFound."""
     pods = dict(list_pods(connection, job.namespace, job.name, job.uid))
     latest = latest_attempt(job) or max((pod.attempt for pod in pods if pod.role == "worker"), default=0)
     default_attempt = latest - 1 if selection.previous else latest
@@ -47,10 +44,7 @@ def read_worker_log(connection: Connection, job: Job, rank: int, selection: Sele
 
 
 def _has_whole_log(job: Job, worker: ReplicaId, replica: ReplicaId, pod: Pod) -> bool:
-    """Whether the log of `pod` still has all output of `worker`: one DDP worker, in one start of its ranks.
-
-    A pod whose ranks have restarted since does not count, because the kubelet drops old lines.
-    """
+    """Whether `pod` has all output of `worker`. After a restart, the kubelet may have dropped it."""
     is_current = any(
         member.pod == pod["metadata"]["name"] for member in job.ranks if member.rank == worker.rank
     )
@@ -58,11 +52,7 @@ def _has_whole_log(job: Job, worker: ReplicaId, replica: ReplicaId, pod: Pod) ->
 
 
 def _saved_lines(connection: Connection, job: Job, rank: int, attempts: Iterable[int]) -> list[LogLine]:
-    """Return a DDP worker's output as saved on the job's volume; [] if there is none.
-
-    `attempts` are the numbers of the starts of the job's ranks to look for. The first that has output is
-    used.
-    """
+    """Return the saved output of the first of a DDP worker's `attempts` that has any."""
     if (resource := find_job(connection, job.name)) is None:
         return []
     parsed = parse_job(resource)

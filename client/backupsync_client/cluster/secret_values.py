@@ -22,10 +22,9 @@ _CERTAIN_PASSWORD: Final = re.compile(r'://[^\s/?#":]*:[^\s/?#"${@][^\s/?#"]*@')
 
 
 def move_secret_values(job: Object, variables: Collection[str]) -> tuple[Object, dict[str, str]]:
-    """Return a job that refers to its Secret for its secret values, and that Secret's `data`.
+    """Return a job that refers to its Secret for `variables` and passwords, and that Secret's `data`.
 
-    These are the values of the worker's `variables`, and the passwords of addresses in requirements and in
-    any container's variables. Raises BackupSyncError for a password elsewhere, where no pod could insert it.
+    Raises BackupSyncError for a password outside requirements and variables, where no pod could insert it.
     """
     mover = _Mover(job)
     mover.move_variables(variables)

@@ -12,8 +12,7 @@ from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync_client.cluster.types import Run, SavedCheckpoint
 
 _LOSS_UPDATES: Final = 10
-"""Over how many updates a checkpoint's listed loss is averaged. That of one update mostly shows its
-mini-batches, whereas a long mean would hide a spike."""
+"""The updates in a listed loss. One mostly shows its mini-batches, and a long mean would hide a spike."""
 
 
 def recent_loss(recent: Mapping[str, Sequence[float]], iteration: int) -> float | None:
@@ -24,11 +23,7 @@ def recent_loss(recent: Mapping[str, Sequence[float]], iteration: int) -> float 
 
 
 def stored_runs(location: str, uid: str) -> list[Run]:
-    """List the checkpoints of job `uid` at `location`, an object store URL or a local directory.
-
-    The result has one `Run`, with the job's checkpoints, their total size and whether a final model exists.
-    It is empty if the location has no files. Raises StoreError.
-    """
+    """Return the one run at an object store's URL or in a directory, or none. Raises StoreError."""
     store = ObjectStore(location)
     files = {name: status for name in store.names() if (status := store.status(name)) is not None}
     if not files:

@@ -62,20 +62,17 @@ class Submission(Struct, frozen=True, kw_only=True):
     """A validated job with its packed code, ready to be created on the cluster."""
 
     job: dict[str, Any]
-    """The BackupSyncJob to create: the user's manifest with its overrides and namespace, and a reference to
-    the uploaded code if there is any."""
+    """The user's manifest with its overrides and namespace, and a reference to any uploaded code."""
     program: dict[str, Any] | None
     """The ConfigMap with the job's code, or None if no code is uploaded in a ConfigMap."""
     others: tuple[dict[str, Any], ...]
     """The other Kubernetes objects in the manifest file, which are applied before the job."""
     program_source: str
-    """A phrase for the user about where the job's code comes from, such as the uploaded files and their
-    ConfigMap."""
+    """A phrase for the user about where the job's code comes from."""
     note: str = ""
     """Warnings, such as a possibly misspelt field or a model that will not outlive its pod."""
     archive: bytes | None = None
-    """The tar.gz of the job's code, if it is too large for a ConfigMap and must be uploaded to a volume; else
-    None."""
+    """The tar.gz of the job's code, if it is too large for a ConfigMap."""
     remarks: tuple[str, ...] = ()
     """What the user is told before the job is sent, such as the files that are left out."""
     secret_data: dict[str, str] = {}
@@ -178,10 +175,7 @@ def _check_name_clash(manifest: Path, config_map: dict[str, Any], others: tuple[
 
 
 def _where_expected(job: BackupSyncJob, pack: bool) -> str:
-    """Say where the workers will find a program that `submit` does not upload, such as in their image.
-
-    `pack` is false if the user has turned the upload off (`--no-program`).
-    """
+    """Say where the workers will find a program that is not uploaded; `--no-program` clears `pack`."""
     program = job.spec.program
     if program.config_map:
         return f"the files in ConfigMap {program.config_map}; nothing is uploaded"
@@ -208,10 +202,7 @@ def with_stored_values(connection: Connection, submission: Submission) -> Submis
 
 
 def check_on_server(connection: Connection, submission: Submission) -> bool:
-    """Validate a job with a server-side dry run, and return False if its name is already taken.
-
-    The API server checks the name last, so the job is valid in either case. An invalid job raises Invalid.
-    """
+    """Validate a job with a dry run, and return False if it is valid but its name is taken."""
     namespace = str(submission.job["metadata"]["namespace"])
     what = f"job {submission.name} in namespace {namespace}"
     if submission.archive is not None:
@@ -226,10 +217,7 @@ def check_on_server(connection: Connection, submission: Submission) -> bool:
 
 
 def send(connection: Connection, submission: Submission, progress: UploadProgress | None = None) -> Job:
-    """Create a job on the cluster, with its code, its Secret and the manifest's other objects, and return it.
-
-    `progress` is called while an archive of the code is uploaded. Raises Conflict if the job already exists.
-    """
+    """Create a job with its code, its Secret and its other objects. Raises Conflict if it exists."""
     submission = with_stored_values(connection, submission)
     namespace = str(submission.job["metadata"]["namespace"])
     what = f"job {submission.name} in namespace {namespace}"
@@ -260,16 +248,14 @@ def send(connection: Connection, submission: Submission, progress: UploadProgres
 
 
 def _create_job(connection: Connection, submission: Submission, what: str) -> Object:
-    """Create the job and its Secret, or neither, and return the job. `what` names it in errors.
-
-    The Secret comes second, so that it never exists without its owner. Pods wait for it.
-    """
+    """Create the job and its Secret, or neither, and return the job."""
     job = submission.job
     namespace = job["metadata"]["namespace"]
     if not submission.secret_data:
         return _create(connection, job, paths.jobs(namespace), what)
     job_secret.delete_earlier_secret(connection, job, submission.secret_data)
     created = _create(connection, job, paths.jobs(namespace), what)
+    # The Secret comes second, so that it never exists without its owner. Pods wait for it.
     secret = job_secret.secret_of(job, submission.secret_data)
     secret["metadata"] |= owned_by(created)
     try:
@@ -282,11 +268,7 @@ def _create_job(connection: Connection, submission: Submission, what: str) -> Ob
 
 
 def _create(connection: Connection, document: Object, path: str, what: str) -> Object:
-    """Create an object, retrying while the API server is unreachable, and return it.
-
-    `path` is the API path of its kind, and `what` names it in errors. A dry run has just found the name free,
-    so a conflict on a retry means that an earlier try succeeded.
-    """
+    """Create an object whose name was just free, so that a conflict on a retry means success."""
     tries = 0
 
     def create() -> Object:
@@ -325,10 +307,7 @@ def _apply(connection: Connection, document: dict[str, Any], namespace: str) -> 
 
 
 def _create_config_map(connection: Connection, config_map: Object) -> None:
-    """Create the program's ConfigMap, first deleting one left by an older job with the same name.
-
-    Updating the old one would not do: it may still be garbage-collected with its owner.
-    """
+    """Create the program's ConfigMap, first deleting one left by an older job with the same name."""
     meta = config_map["metadata"]
     what = f"ConfigMap {meta['name']}"
     try:
@@ -341,6 +320,7 @@ def _create_config_map(connection: Connection, config_map: Object) -> None:
                 f"{what}: exists in namespace {meta['namespace']} but was not created by `submit`; rename "
                 "it, name it in spec.program.configMap, or pass --no-program"
             )
+        # An updated one might still be garbage-collected with its owner.
         _delete_config_map(connection, existing)
     path = paths.core(meta["namespace"], "configmaps")
     connection.request("POST", path, what, query=_CREATE, body=config_map)
@@ -353,7 +333,6 @@ def _delete_config_map(connection: Connection, meta: Object) -> None:
 
 
 def _set_owner(connection: Connection, config_map: Object, job: Object) -> None:
-    """Make the job own its ConfigMap, so that both are deleted together."""
     body = {"metadata": owned_by(job)}
     what = f"ConfigMap {config_map['metadata']['name']}"
     connection.request("PATCH", _path(config_map["metadata"]), what, body=body, content_type=MERGE_PATCH)

@@ -21,16 +21,12 @@ from backupsync_client.cluster.explain import LEASE_LABEL
 from backupsync_client.cluster.types import Suspicion
 
 CLEAR_TRIES: Final = 5
-"""How often `nodes --clear` tries to update the operator's Lease. A try fails with a conflict if the operator
-renews the Lease, by default every two seconds, between the read and the write."""
+"""A try fails if the operator renews its Lease, every two seconds, between the read and the write."""
 _OTHER_NAMESPACE: Final = "pass the operator's namespace, as in `-n backupsync-system`"
 
 
 def list_suspicions(connection: Connection) -> list[Suspicion]:
-    """Return the reports of slow or faulty nodes, from the Lease of each operator that the user can see.
-
-    Raises ClusterError.
-    """
+    """Return the suspicions of each operator whose Lease the user can see. Raises ClusterError."""
     suspicions = []
     for lease in _operator_leases(connection):
         in_force, _ = _read(lease, connection.now())
@@ -39,10 +35,7 @@ def list_suspicions(connection: Connection) -> list[Suspicion]:
 
 
 def clear_node(connection: Connection, node: str) -> list[Suspicion]:
-    """Make the operators stop avoiding `node` as slow or faulty, and return the reports that were cleared.
-
-    This affects every operator whose Lease the user can see.
-    """
+    """Make every visible operator stop avoiding `node`, and return the cleared suspicions."""
     cleared = []
     for lease in _operator_leases(connection):
         cleared += _clear(connection, lease, node)
@@ -50,11 +43,7 @@ def clear_node(connection: Connection, node: str) -> list[Suspicion]:
 
 
 def _operator_leases(connection: Connection) -> list[Object]:
-    """Return the Leases of all operators, or only those in the connection's namespace.
-
-    The latter applies if the user may not list the Leases of all namespaces. Raises NotFound if there are
-    none.
-    """
+    """Return the Leases of all operators, or those in the namespace if that is all the user may list."""
     try:
         leases = _list_leases(connection, None)
     except Forbidden:
@@ -99,11 +88,7 @@ def _lacks_permission(error: Forbidden) -> bool:
 
 
 def _read(lease: Object, now: datetime) -> tuple[list[StoredSuspicion], dict[str, float]]:
-    """Parse the annotations in which an operator's Lease records the nodes suspected of being slow.
-
-    Returns the suspicions that have neither expired nor been cleared, and for each node that a user has
-    cleared, the Unix time of the latest evidence that was dismissed.
-    """
+    """Return a Lease's suspicions in force, and for each cleared node the time of its last evidence."""
     annotations = lease["metadata"].get("annotations") or {}
     try:
         cleared = read_cleared(annotations)

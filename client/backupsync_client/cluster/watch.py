@@ -18,8 +18,7 @@ UNTIL: Final[tuple[Until, ...]] = get_args(Until)
 _WATCH_SECONDS: Final = 240.0
 """Duration of one watch request, shorter than typical load balancer timeouts."""
 _READ_TIMEOUT_SECONDS: Final = 75.0
-"""The timeout for reading from a watch. A live watch sends a bookmark every minute, so a longer silence means
-a dead connection."""
+"""A live watch sends a bookmark every minute, so a longer silence means a dead connection."""
 _PAUSE_SECONDS: Final = 1.0
 
 
@@ -30,11 +29,7 @@ def wait_for_job(
     timeout: float | None,
     on_change: Callable[[Job], object] | None,
 ) -> Job:
-    """Wait until a job reaches the state `until`, and return the job as it was last seen.
-
-    `on_change` is called with the job each time it is read or changes. Raises NotFound, Ended if the job can
-    no longer reach that state, or TimedOut after `timeout` seconds (never if None).
-    """
+    """Wait until a job reaches `until`, and return it. Raises NotFound, Ended or TimedOut."""
     deadline = None if timeout is None else time.monotonic() + timeout
     job: Job | None = None
     for document in watch_job(connection, name, deadline):
@@ -55,11 +50,7 @@ def wait_for_job(
 
 
 def has_reached(until: Until, job: Job | None, *, gone: bool) -> bool:
-    """Whether the job has reached the state `until`. Raises Ended if it no longer can.
-
-    `gone` says that the job has been deleted. A job that has succeeded counts as having reached "accepted"
-    and "running".
-    """
+    """Whether the job, which may be `gone`, has reached `until`. Raises Ended if it no longer can."""
     if until == "deleted":
         return gone
     if gone or job is None:
@@ -98,10 +89,9 @@ def failure_reason(job: Job) -> str:
 
 
 def watch_job(connection: Connection, name: str, deadline: float | None) -> Iterator[Object | None]:
-    """Yield the BackupSyncJob resource as a dict, now and after each change; None while it does not exist.
+    """Yield the job now and after each change, or None while it does not exist, until `deadline`.
 
-    This ends at `deadline`, a `time.monotonic()` value, or never if that is None. An interrupted watch
-    restarts with a GET. Raises errors that are permanent or last too long.
+    That is a `time.monotonic()` value. Raises errors that are permanent or last too long.
     """
     retry = RetryPolicy()
     while True:
@@ -146,12 +136,7 @@ def find_job(connection: Connection, name: str) -> Object | None:
 def _watch(
     connection: Connection, name: str, version: str | None, deadline: float | None
 ) -> Iterator[Object | None]:
-    """Yield the job's resource after each change that one watch request reports, or None for its deletion.
-
-    The watch starts after the resourceVersion `version`, if given, and lasts at most until about `deadline`,
-    a `time.monotonic()` value. This ends when the request does, also on an error event such as 410 Gone. The
-    caller must then read the job again.
-    """
+    """Yield the changes of one watch request. After it, as on 410 Gone, the job must be read again."""
     seconds_left = _WATCH_SECONDS if deadline is None else min(_WATCH_SECONDS, deadline - time.monotonic())
     if seconds_left <= 0:
         return

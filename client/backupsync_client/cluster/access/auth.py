@@ -32,10 +32,7 @@ class Impersonation(Struct, frozen=True):
     uid: str | None = None
 
     def headers(self, configured: User) -> list[tuple[str, str]]:
-        """Return the `Impersonate-*` HTTP headers, with the kubeconfig user's values for unset fields.
-
-        Raises ClusterError if groups, a UID or extra fields are impersonated without a user.
-        """
+        """Return the `Impersonate-*` headers, with the kubeconfig's values for unset fields."""
         headers = [("Impersonate-Group", group) for group in self.groups or configured.as_groups]
         if uid := self.uid or configured.as_uid:
             headers.append(("Impersonate-Uid", uid))
@@ -67,23 +64,18 @@ class Login:
         self._last_renewal = -math.inf
 
     def transport(self) -> "Transport":
-        """Return the authenticated connection pool, after logging in again if the credentials have expired.
-
-        Raises ClusterError if that login fails.
-        """
+        """Return the connection pool, after logging in again if the credentials have expired."""
         with self._lock:
             if time.time() >= self._expires:
                 self._log_in_again(self._loaded)
             return self._transport
 
     def renew(self, refused: "Transport") -> bool:
-        """Log in again after the connection pool `refused` got a 401. Returns whether a retry may succeed.
-
-        The kubeconfig is read again, because tokens expire within hours, but a wait for a job can take days.
-        """
+        """Log in again after `refused` got a 401, and return whether a retry may succeed."""
         with self._lock:
             if self._transport is refused and time.monotonic() >= self._last_renewal + _RENEWAL_SECONDS:
                 try:
+                    # Tokens expire within hours, but a wait for a job can take days.
                     reloaded = load_context(self._loaded.name, self._kubeconfig)
                     if (reloaded.name, reloaded.cluster.server) == (
                         self._loaded.name,

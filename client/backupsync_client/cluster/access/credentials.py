@@ -190,10 +190,7 @@ def _oidc_authorization(context: Context) -> str:
 
 
 def _refresh_if_expired(settings: dict[str, str], context: Context) -> None:
-    """Refresh an expired OIDC id-token, and store the new tokens in `settings` and in the kubeconfig.
-
-    The file must be updated, because a refresh token may work only once.
-    """
+    """Refresh an expired OIDC id-token in `settings`."""
     from kubernetes import client, config  # noqa: PLC0415 -- slow
 
     before = dict(settings)
@@ -205,6 +202,7 @@ def _refresh_if_expired(settings: dict[str, str], context: Context) -> None:
     load: Any = config.load_kube_config_from_dict
     load(minimal, "", client.Configuration())
     if changed := settings.items() - before.items():
+        # The file must be updated too, because a refresh token may work only once.
         document = read_document(context.user_file)
         user = next(entry["user"] for entry in document["users"] if entry["name"] == context.user_name)
         user["auth-provider"]["config"].update(changed)

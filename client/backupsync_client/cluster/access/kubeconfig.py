@@ -35,8 +35,7 @@ class Cluster(Struct, frozen=True, rename="kebab", forbid_unknown_fields=True, o
     certificate_authority_data: str = ""
     proxy_url: str = ""
     disable_compression: bool = False
-    """The kubeconfig's `disable-compression`. It has no effect, because this client never asks for compressed
-    responses."""
+    """It has no effect, because this client never asks for compressed responses."""
     extensions: list[dict[str, Any]] = []
 
     @property
@@ -131,10 +130,7 @@ _Loader.add_constructor("tag:yaml.org,2002:timestamp", lambda _, node: node.valu
 
 
 class _Merged:
-    """The merged contents of several kubeconfig files.
-
-    As with kubectl, the first file that sets the current context, or defines a name, wins.
-    """
+    """Several kubeconfig files. As with kubectl, the first to set the current context or a name wins."""
 
     def __init__(self, source: str, paths: Sequence[Path]) -> None:
         self.source = source
@@ -156,10 +152,7 @@ class _Merged:
         return f"available {kind}s: {names or 'none'}"
 
     def get(self, kind: str, name: str, struct: type[T]) -> tuple[T, Path]:
-        """Return the named cluster, user or context as a `struct`, and the kubeconfig file that defines it.
-
-        An entry is validated only here, so an invalid one that is never used does no harm.
-        """
+        """Return an entry and its file. It is validated only here, so an unused one may be invalid."""
         if (kind, name) not in self.entries:
             raise ClusterError(f"kubeconfig {self.source}: no {kind} {name!r}; {self.available(kind)}")
         path, fields = self.entries[kind, name]
@@ -170,10 +163,9 @@ class _Merged:
 
 
 def load_context(name: str | None, kubeconfig: str | Path | None) -> Context:
-    """Return the named or current kubeconfig context, or else one for the pod's service account.
+    """Return the named or current context, or else one for the pod's service account.
 
-    `kubeconfig` is a path or a list of paths, and defaults to $KUBECONFIG, then ~/.kube/config. Raises
-    ClusterError.
+    `kubeconfig` is a path or a list of paths, and defaults to $KUBECONFIG, then ~/.kube/config.
     """
     source = str(kubeconfig or os.environ.get("KUBECONFIG") or _default_path())
     paths = _existing(source)
@@ -205,10 +197,7 @@ def load_context(name: str | None, kubeconfig: str | Path | None) -> Context:
 
 
 def read_document(path: Path) -> Any:
-    """Return the parsed YAML or JSON of one kubeconfig, or an empty dict if the file is empty.
-
-    Raises ClusterError, which never quotes the file, because it holds secrets.
-    """
+    """Parse one kubeconfig. Its ClusterError never quotes the file, because that holds secrets."""
     remedy = "name the file that kubectl uses"
     try:
         data = read_bounded(path, MAX_FILE_BYTES, remedy)
@@ -235,21 +224,16 @@ def _convert(fields: Mapping[str, Any], struct: type[T], what: str) -> T:
 
 
 def _default_path() -> Path:
-    """Return the default kubeconfig, ~/.kube/config.
-
-    On Windows, an existing one in %HOME% or %HOMEDRIVE%%HOMEPATH% is preferred, as by kubectl.
-    """
+    """Return ~/.kube/config. Like kubectl on Windows, prefer one in %HOME% or %HOMEDRIVE%%HOMEPATH%."""
     homes = [os.getenv("HOME"), os.getenv("HOMEDRIVE", "") + os.getenv("HOMEPATH", "")]
     files = [Path(home, ".kube/config") for home in homes if home and sys.platform == "win32"]
     return next(filter(os.path.exists, files), Path("~/.kube/config"))
 
 
 def _existing(source: str) -> list[Path]:
-    """Return the kubeconfig files that exist in `source`, a path or a list of paths as in $KUBECONFIG.
-
-    kubectl does not expand `~`, so that is tried only if no file is found without it.
-    """
+    """Return the files that exist in `source`, a path or a list of paths as in $KUBECONFIG."""
     parts = source.split(os.pathsep)
+    # kubectl does not expand `~`, so that is tried only if no file is found without it.
     for names in ([source], parts, [*map(os.path.expanduser, parts)]):
         files = [Path(name).absolute() for name in dict.fromkeys(names) if name and _may_exist(name)]
         if files:
@@ -258,10 +242,7 @@ def _existing(source: str) -> list[Path]:
 
 
 def _may_exist(name: str) -> bool:
-    """Whether a file exists, or might exist in a directory that the user may not read.
-
-    Such a kubeconfig must cause an error, because skipping it might select another cluster.
-    """
+    """Whether a file exists or is hidden by permissions. Skipping it then might select another cluster."""
     try:
         Path(name).stat()
     except OSError as error:

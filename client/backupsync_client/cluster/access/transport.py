@@ -31,11 +31,11 @@ _PORTS: Final = {"http": 80, "https": 443, "socks5": 1080, "socks5h": 1080}
 _RETRIES: Final = urllib3.Retry(
     total=4, connect=0, read=1, redirect=0, other=0, allowed_methods=("GET",), raise_on_status=False
 )
-"""urllib3's retry policy for requests to the API server. Only GETs are retried, on Retry-After or a dead
-pooled connection, so that nothing is written twice. `wait` and `logs` handle longer outages themselves."""
+"""Only GETs are retried, on Retry-After or a dead pooled connection, so that nothing is written twice. `wait`
+and `logs` handle longer outages themselves.
+"""
 _TCP_OPTIONS: Final = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 15}
-"""TCP options for connections to the API server. They include keepalives, in seconds, because a followed log
-can be idle for hours. TCP_KEEPALIVE is the name of TCP_KEEPIDLE on macOS."""
+"""Keepalives, because a followed log can be idle for hours. TCP_KEEPALIVE is TCP_KEEPIDLE on macOS."""
 
 
 class _WebSocket(websocket.WebSocket):
@@ -69,11 +69,7 @@ class Transport:
     def request(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes | None, timeout: float | None
     ) -> Any:
-        """Send a request to the API server, and return urllib3's response before its body is read.
-
-        `target` is the URL's path and query. `timeout` is the most seconds to wait for each read; None for no
-        limit.
-        """
+        """Return urllib3's unread response for the path and query `target`. `timeout` is per read."""
         fields = urllib3.HTTPHeaderDict(headers)
         for name, value in self._headers:
             fields.add(name, value.encode().decode("latin-1"))  # http.client then sends UTF-8
@@ -94,11 +90,7 @@ class Transport:
         )
 
     def open_websocket(self, target: str, protocol: str, timeout: float) -> Any:
-        """Open a `websocket.WebSocket` to the API server, with this pool's TLS, proxy and identity.
-
-        `target` is the URL's path and query, and `protocol` is the WebSocket subprotocol. `timeout` is the
-        most seconds to wait for each read or write.
-        """
+        """Open a `websocket.WebSocket` with this pool's TLS, proxy and identity. `timeout` is per read."""
         pool: Any = self._manager.connection_from_url(self._server.url)
         peer = pool.proxy or pool
         connection = pool.ConnectionCls(
@@ -124,10 +116,7 @@ class Transport:
 
 
 def select_proxy(cluster: Cluster, environment: Mapping[str, str]) -> Url | None:
-    """Return the proxy through which to reach a cluster's API server, or None to connect directly.
-
-    The kubeconfig's `proxy-url` comes first, and ignores $NO_PROXY. Otherwise the environment decides.
-    """
+    """Return the kubeconfig's `proxy-url`, which ignores $NO_PROXY, or else the environment's proxy."""
     if cluster.proxy_url:
         return _parse("proxy-url", cluster.proxy_url, [*_PORTS])
     name = "HTTPS_PROXY" if cluster.uses_tls else "HTTP_PROXY"

@@ -88,10 +88,7 @@ def mounts_program(template: dict[str, Any] | None) -> bool:
 def with_program(
     job: dict[str, Any], files: dict[str, bytes], executables: Container[str] = ()
 ) -> dict[str, Any]:
-    """Return a copy of the manifest whose workers mount the ConfigMap of uploaded code at /program.
-
-    Each of `files` gets its path there, and those in `executables` are made executable.
-    """
+    """Return a copy of the manifest whose workers mount the ConfigMap of `files` at /program."""
     name = job["metadata"]["name"]
     check_volume_name(job)
     worker = copy.deepcopy(job["spec"].get("worker") or {})
@@ -133,11 +130,7 @@ def worker_container(template: dict[str, Any]) -> dict[str, Any]:
 
 
 def ensure_field(parent: dict[str, Any], key: str, empty: Any) -> Any:
-    """Return `parent[key]` for editing in place, after setting it to `empty` if it is missing or null.
-
-    An existing value is first replaced by a shallow copy, because a YAML alias may share it with another
-    field.
-    """
+    """Return `parent[key]` for editing, as a copy since a YAML alias may share it; by default `empty`."""
     parent[key] = copy.copy(parent.get(key) or empty)
     return parent[key]
 

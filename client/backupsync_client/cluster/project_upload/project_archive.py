@@ -18,17 +18,13 @@ from backupsync_client.cluster.project_upload.program_configmap import (
 from backupsync_client.cluster.project_upload.project import Project, ProjectFile
 
 _APPLY_BYTES: Final = 255 * 1024
-"""The size of the largest object that client-side `kubectl apply` can create. It copies the object into an
-annotation, which holds 256 KiB."""
+"""Client-side `kubectl apply` copies an object into an annotation, which holds 256 KiB."""
 _MAX_ITEMS: Final = 200
-"""The most files that become items of a ConfigMap. More files go into an archive, because each item is listed
-in every pod."""
+"""More files go into an archive, because each item of a ConfigMap is listed in every pod."""
 _PATH_LENGTH_LIMIT: Final = 248
-"""A file's path must be shorter than this to become a ConfigMap's key. A key has at most 253 characters, and
-`keys_of` may append a number to make it unique."""
+"""A ConfigMap's key has at most 253 characters, and `keys_of` may append a number."""
 _FAST_COMPRESSION_BYTES: Final = 16 * MAX_BYTES
-"""The size from which a project's archive is compressed at the fastest gzip level. Such a project would
-hardly fit into a ConfigMap at any level."""
+"""A larger project gets the fastest gzip level, as it would hardly fit into a ConfigMap at any."""
 
 
 class PackedProject(NamedTuple):
@@ -40,11 +36,9 @@ class PackedProject(NamedTuple):
 
 
 def pack_project(job: dict[str, Any], project: Project) -> PackedProject:
-    """Pack a project's files for a job, and return them with a manifest that refers to them.
+    """Pack a project, and return it with a manifest that refers to it. Raises BackupSyncError.
 
-    In order of preference, they become separate keys of a ConfigMap, an archive in a ConfigMap, or an archive
-    to upload to a volume. Raises BackupSyncError if a file cannot be read, or if the worker template already
-    has a volume named `program`.
+    In order of preference, it becomes the keys of a ConfigMap, an archive in one, or an archive to upload.
     """
     name = job["metadata"]["name"]
     namespace = job["metadata"]["namespace"]
@@ -66,10 +60,7 @@ def pack_project(job: dict[str, Any], project: Project) -> PackedProject:
 
 
 def fits_manifest(project: Project) -> bool:
-    """Whether a project fits into a ConfigMap, so that `--dry-run` can print it.
-
-    Raises BackupSyncError if a file cannot be read.
-    """
+    """Whether a project fits into a ConfigMap, so that `--dry-run` can print it."""
     return _fits_items(project) or len(build_archive(project, MAX_BYTES)) <= MAX_BYTES
 
 
@@ -81,10 +72,7 @@ def fits_client_side_apply(document: dict[str, Any] | None) -> bool:
 
 
 def build_archive(project: Project, limit: int | None = None) -> bytes:
-    """Pack a project as a reproducible tar.gz, which depends only on names, contents and executable bits.
-
-    Packing stops early once the archive exceeds `limit` bytes, which is enough to tell that it is too large.
-    """
+    """Pack a project as a reproducible tar.gz. Packing stops early once it exceeds `limit` bytes."""
     buffer = io.BytesIO()
     level = 6 if project.size < _FAST_COMPRESSION_BYTES else 1
     with (
@@ -118,10 +106,7 @@ def _fits_items(project: Project) -> bool:
 
 
 def _builds_a_package(job: dict[str, Any]) -> bool:
-    """Whether the job's requirements name a local package other than a wheel, which pip has to build.
-
-    pip then writes into the project, which it cannot do in a ConfigMap volume.
-    """
+    """Whether pip must build a local package, for which it cannot write into a ConfigMap volume."""
     requirements = job["spec"]["program"].get("requirements") or ()
     return any(
         requirement.startswith(".") and not requirement.endswith(".whl") for requirement in requirements

@@ -25,25 +25,19 @@ _SETTING: Final = re.compile(r'(?im)^\s*(?:core\.)?(excludesfile|ignorecase)\b[ 
 _REDIRECTS_GIT: Final = re.compile(r"GIT_(DIR|COMMON_DIR|WORK_TREE|INDEX_FILE|\w+_PATHSPECS)")
 
 _Patterns = tuple[tuple[re.Pattern[str], bool], ...]
-"""Compiled gitignore rules: pairs of a regular expression for absolute paths, and whether a match is ignored
-(False for a `!` rule). The last matching rule decides."""
+"""Expressions for absolute paths, and whether a match is ignored. The last matching rule decides."""
 
 
 class IgnoreRules(NamedTuple):
     """The gitignore rules that apply to the entries of one directory."""
 
     top: Path | None
-    """The directory in which to run `git check-ignore` for these entries, usually the top of the work tree.
-    None below a symbolic link, where git does not look."""
+    """Where to run `git check-ignore`; None below a symbolic link, where git does not look."""
     patterns: _Patterns = ()
     ignore_case: bool = False
 
     def inside(self, directory: Path) -> "IgnoreRules":
-        """Return the gitignore rules for the entries of `directory`: these, plus those of its own files.
-
-        `directory` is a direct subdirectory of the one that these rules are for, or at first `top`, the root
-        of the work tree. A submodule does not inherit these rules.
-        """
+        """Return these rules plus those of `directory`, which is a direct subdirectory or at first `top`."""
         top, patterns, ignore_case = self
         if os.path.lexists(directory / ".git"):
             top, repository_patterns, ignore_case = _repository_rules(directory)
@@ -55,16 +49,13 @@ class IgnoreRules(NamedTuple):
         return IgnoreRules(top, patterns + _patterns(directory, ".gitignore", ignore_case), ignore_case)
 
     def ignores(self, path: Path, slash: str) -> bool:
-        """Whether the gitignore rules ignore `path`. `slash` is "/" for a directory and "" for a file.
-
-        A link to a directory is ignored if a rule matches it as a directory, or as the file that git takes it
-        for.
-        """
+        """Whether the rules ignore `path`. `slash` is "/" for a directory and "" for a file."""
         name = _one_character_per_byte(path.as_posix()) + slash
         matches = (ignores for regex, ignores in reversed(self.patterns) if regex.fullmatch(name))
         last_match_ignores = next(matches, False)
         if last_match_ignores:
             return True
+        # git takes a link to a directory for a file.
         return bool(slash) and is_symlink(path) and self.ignores(path, "")
 
 
@@ -76,10 +67,7 @@ def top_of(directory: Path) -> Path | None:
 
 
 def rules_in(directory: Path, top: Path | None = None) -> IgnoreRules | None:
-    """Return the gitignore rules for the entries of an absolute directory; None if it is itself ignored.
-
-    The rules begin at `top`, by default that of its work tree.
-    """
+    """Return the rules from `top` down to an absolute directory; None if that is itself ignored."""
     place = top or top_of(directory)
     if place is None:
         place = Path.cwd() if directory.is_relative_to(Path.cwd()) else directory
@@ -103,10 +91,7 @@ def leads_to_ignored(link: Path, slash: str, top: Path | None) -> bool:
 
 
 def ignored_by_git(top: Path, paths: Iterable[Path]) -> list[Path]:
-    """Return those of `paths` that `git check-ignore` reports as ignored; none if git cannot be run.
-
-    git runs in the directory `top`, which need not be a repository.
-    """
+    """Return the `paths` that `git check-ignore` reports in `top`, which need not be a repository."""
     # Without `./`, git would read a leading colon as pathspec magic.
     names = {f"./{path.relative_to(top).as_posix()}": path for path in paths}
     with suppress(OSError), TemporaryDirectory() as empty:
@@ -120,10 +105,7 @@ def ignored_by_git(top: Path, paths: Iterable[Path]) -> list[Path]:
 
 
 def tracked_but_ignored(directory: Path) -> Iterable[str]:
-    """Return the files that git tracks although an ignore rule matches them, as after `git add --force`.
-
-    The paths are relative to `directory`.
-    """
+    """Return the relative paths that git tracks despite an ignore rule, as after `git add --force`."""
     listed = _git(directory, "ls-files", "-z", "--cached", "--ignored", "--exclude-standard")
     return filter(None, listed.split("\0"))
 
@@ -160,10 +142,7 @@ def _repository_rules(top: Path) -> IgnoreRules:
 
 
 def _patterns(directory: Path, file: str | Path, ignore_case: bool) -> _Patterns:
-    """Compile the rules of a gitignore file into regular expressions for absolute paths below `directory`.
-
-    The expression for a directory matches only that directory, so callers must skip its contents themselves.
-    """
+    """Compile a gitignore file. A directory's rule does not match its contents, which callers skip."""
     patterns = []
     base = re.escape(_one_character_per_byte(directory.as_posix().rstrip("/")))
     flags = re.ASCII | re.DOTALL
@@ -185,10 +164,7 @@ def _patterns(directory: Path, file: str | Path, ignore_case: bool) -> _Patterns
 
 
 def _translate(piece: str) -> str:
-    """Translate one wildcard, bracket set or character of a gitignore pattern into a regular expression.
-
-    A malformed piece matches nothing.
-    """
+    """Translate one `_PIECE` into a regular expression. A malformed piece matches nothing."""
     if piece.startswith("*"):
         return "(?:.*/)?" if piece.endswith("/") else "[^/]*"
     if piece == "?":

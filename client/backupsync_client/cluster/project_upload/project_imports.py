@@ -12,11 +12,7 @@ from backupsync_client.cluster.project_upload.project_scan import absolute
 
 
 def program_code(root: Path, program: ProgramSpec) -> tuple[dict[str, Path], set[Path]]:
-    """Find the Python files and shared libraries of a program, by following its imports without running it.
-
-    Returns the files, keyed by their path relative to `root`, and the directories of the local packages that
-    they belong to.
-    """
+    """Return the files that a program imports, by path below `root`, and their packages' directories."""
     if program.script is None:
         top = (program.entrypoint or program.module or "").partition(":")[0].partition(".")[0]
         import_root = root
@@ -54,10 +50,7 @@ def is_local(path: Path) -> bool:
 
 
 def _with_imports(files: list[Path], root: Path) -> dict[Path, Path]:
-    """Return `files` and the modules in `root` that they import, directly or indirectly.
-
-    Each file is keyed by its path relative to `root`.
-    """
+    """Return `files` and the modules in `root` that they import, also indirectly, by relative path."""
     seen: set[str] = set()
     for file in files:  # the list grows
         for name in sorted(set(_imported_names(file)) - seen):
@@ -72,10 +65,7 @@ def _sources_of(name: str, root: Path) -> list[Path]:
 
 
 def _imported_names(file: Path) -> Iterator[str]:
-    """Yield the top-level name of each absolute import in `file`; nothing if it cannot be parsed.
-
-    Raises BackupSyncError if the file cannot be read.
-    """
+    """Yield the top-level name of each absolute import in `file`; nothing if it cannot be parsed."""
     try:
         tree = ast.parse(file.read_bytes(), str(file))
     except OSError as error:

@@ -75,8 +75,8 @@ class Omission(StrEnum):
 class Scan:
     """Walks local directories, following links, to collect the files that `submit` uploads.
 
-    `files` is keyed by the path in the job's working directory. `left_out` has the reason for each skipped
-    path. Each method that adds files raises BackupSyncError beyond `MAX_FILES`.
+    A `path` is local, and a `name` is relative to the job's working directory, as are the keys of `files` and
+    `left_out`. `slash` is "/" for a directory. Adding more than `MAX_FILES` raises BackupSyncError.
     """
 
     def __init__(self, exclude: Sequence[str] = (), job_files: Collection[str] = ()) -> None:
@@ -88,14 +88,10 @@ class Scan:
         self._excluded = GitIgnoreSpec.from_lines(map(_exclude_pattern, exclude))
         self._secret_names = _SECRETS
         self._unconfirmed: dict[Path, dict[Path, str]] = {}
-        """Collected files that `git check-ignore` has yet to check, grouped by the directory in which to run
-        it. Each local path maps to the file's path in the upload."""
+        """The paths and names that `git check-ignore` has yet to check, by the directory to run it in."""
 
     def add_file(self, path: Path, name: str) -> None:
-        """Add a file to the upload as `name`, even if .gitignore lists it.
-
-        Every other reason to leave it out still applies.
-        """
+        """Add a file even if .gitignore lists it. Every other reason to leave it out still applies."""
         for directory, parent in zip(path.parents, PurePosixPath(name).parents[:-1], strict=False):
             if _is_environment(directory):
                 self.left_out[f"{parent}/"] = Omission.ENVIRONMENT
@@ -130,11 +126,7 @@ class Scan:
         self._secret_names = _SECRETS
 
     def _add_tracked(self, path: Path, name: str, subdirectories: Sequence[str]) -> None:
-        """Add the files that git tracks in spite of .gitignore, in `path` and in nested repositories.
-
-        `name` is the directory's path in the upload. `subdirectories`, also paths in the upload, are where to
-        look for nested repositories.
-        """
+        """Add the files that git tracks despite .gitignore, in `path` and in nested repositories."""
         if Omission.IGNORED not in self.left_out.values():
             return
         inner = (path / PurePosixPath(subdirectory).relative_to(name) for subdirectory in subdirectories)
@@ -198,10 +190,7 @@ class Scan:
     def omission(
         self, path: Path, name: str, slash: str, rules: IgnoreRules | None = None
     ) -> Omission | None:
-        """Return why a path is left out of the upload, or None if it is not.
-
-        `name` is its path in the upload, and `slash` is "/" for a directory and "" for a file.
-        """
+        """Return why a path is left out of the upload, or None if it is not."""
         if _CACHES.match_file(name + slash):
             return Omission.CACHE
         is_link = is_symlink(path)
@@ -241,18 +230,12 @@ def absolute(path: Path) -> Path:
 
 
 def work_tree_of(directory: Path) -> Path | None:
-    """Return the top of the git work tree that contains an absolute directory.
-
-    Returns None if there is no such work tree, or if it ignores the directory.
-    """
+    """Return the top of the git work tree that contains a directory and does not ignore it, if any."""
     return top_of(directory) if rules_in(directory) else None
 
 
 def _own_rules(directory: Path) -> IgnoreRules:
-    """Return the gitignore rules for a directory's entries.
-
-    If the directory is itself ignored, only its own ignore files apply.
-    """
+    """Return the rules for a directory's entries; only its own if it is itself ignored."""
     return rules_in(directory) or IgnoreRules(directory).inside(directory)
 
 
@@ -264,10 +247,7 @@ def _is_pattern(line: str) -> bool:
 
 
 def _exclude_pattern(given: str) -> str:
-    """Convert a value of `--exclude` to a gitignore pattern. Raises BackupSyncError if it is invalid.
-
-    Paths from shell completion are accepted too: `./data`, or an absolute path in the current directory.
-    """
+    """Convert an `--exclude` to a gitignore pattern, also from shell completion such as `./data`."""
     pattern = given.replace(os.sep, "/")
     if not pattern.strip() or not _is_pattern(pattern):
         raise BackupSyncError(f"--exclude {given!r}: is not a .gitignore pattern, such as data/ or '*.pt'")
@@ -283,11 +263,7 @@ def _is_environment(path: Path) -> bool:
 
 
 def _obstacle(path: Path, name: str, above: tuple[Path, ...]) -> Omission | None:
-    """Return why a path cannot be uploaded, such as a link cycle, or None if it can. Raises OSError.
-
-    `name` is its path in the upload, and `above` has the resolved directories through which the scan reached
-    it.
-    """
+    """Return why a path cannot be uploaded, if at all; `above` has its resolved ancestors in the scan."""
     if name != name.encode(errors="replace").decode():
         return Omission.BAD_NAME
     mode = path.stat().st_mode

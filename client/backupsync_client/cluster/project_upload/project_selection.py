@@ -41,8 +41,7 @@ class Selection(NamedTuple):
     include: Sequence[Path] = ()
     exclude: Sequence[str] = ()
     script_root: Path | None = None
-    """For a script without a manifest, the local directory that the script's path is relative to. It becomes
-    the job's working directory. None if there is a manifest, or if an option names the directory."""
+    """For a script without a manifest, what its path is relative to; None if an option names that."""
     dry_run: bool = False
     work_tree: bool = True
     """Whether to upload the git work tree around the program by default, without `--project`."""
@@ -77,12 +76,9 @@ class Selection(NamedTuple):
 
 
 def root_of_script(script: Path, argv: Sequence[str], *, includes: bool) -> Path:
-    """Return the local directory that becomes the job's working directory when a script is submitted.
-
-    That is the script's directory if only its code is uploaded. If more is (a git work tree, `--include`
-    paths, or files that `argv` names), it is the current directory, provided that the script is inside it.
-    """
+    """Return the local directory that becomes the working directory of a submitted script."""
     folder = absolute(script).parent
+    # If only the script's code is uploaded, its own directory suffices.
     more = includes or work_tree_of(folder) or any(is_local(p) and is_file(p) for p in named_paths(argv))
     return Path.cwd() if more and folder.is_relative_to(Path.cwd()) else folder
 
@@ -98,10 +94,7 @@ def brings_its_program(job: BackupSyncJob) -> bool:
 
 
 def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> Project | None:
-    """Return the files that `submit` uploads for a job. Raises BackupSyncError.
-
-    Returns None if nothing is uploaded, because the code is expected in the image, a volume or a ConfigMap.
-    """
+    """Return the files to upload; None if the code is expected in the image, a volume or a ConfigMap."""
     selection.check()
     program = job.spec.program
     main = selection.program
@@ -186,10 +179,7 @@ class _Selector:
         self._included.include(path, name)
 
     def _whole_project(self) -> Path | None:
-        """Return the directory to upload as a whole: the one that an option names, or the git work tree.
-
-        Returns None if only the program's own files are uploaded.
-        """
+        """Return the directory that an option names, or the git work tree; None for only the program."""
         if self._selection.project or self._selection.program:
             return self._root
         if not self._selection.work_tree:
@@ -259,11 +249,7 @@ class _Selector:
         return project
 
     def _rest(self, files: _Files, scan: Scan) -> Iterator[str]:
-        """Yield the paths that are next to the uploaded `files` but not uploaded, for a note to the user.
-
-        It skips the manifest, hidden entries, and those that the directory walk `scan` leaves out by a rule
-        such as `--exclude`.
-        """
+        """Yield the paths next to the uploaded `files` that are left out without a rule, for a note."""
         parents = _parents(files)
         mentioned = {*files, *parents, *scan.directories, *(name.rstrip("/") for name in scan.left_out)}
         for parent in sorted(parents):
@@ -292,7 +278,6 @@ class _Selector:
 
 
 def _omission_notes(left_out: Mapping[str, Omission], files: _Files) -> Iterator[str]:
-    """Yield a note for each reason, such as .gitignore, that lists what it keeps out of `files`."""
     for reason, names in _by_reason(left_out):
         if absent := sorted(names - files.keys()):
             yield f"left out ({reason}): {_listed(absent)}"

@@ -18,15 +18,12 @@ from backupsync_client.cluster.watch import find_job
 from backupsync_client.job_types import Job
 
 UploadProgress = Callable[[int, str], None]
-"""A callback for the progress of a project's upload. It gets the number of bytes sent, and a message about
-what the upload is waiting for, or ""."""
+"""Takes the number of bytes sent, and a message about what the upload is waiting for, or ""."""
 
 BINDING_SECONDS: Final = 20.0
-"""How long to wait for the upload's PersistentVolumeClaim to be bound before failing if it has no
-StorageClass. Such a claim is bound within this time if a matching volume exists."""
+"""A claim without a StorageClass is bound within this time, if a matching volume exists."""
 RETRY_SECONDS: Final = 10.0
-"""How long to wait after a failed upload of a project's archive before sending it again. The receiving pod
-exits once it has the archive, which can look like a failure until its status is updated."""
+"""The pause before a retry. The pod exits once it has the archive, which can briefly look like a failure."""
 WAIT_SECONDS: Final = 600.0
 """How long to wait for the operator, or for the pod that receives the archive, whose image may be pulled."""
 _TRIES: Final = 3
@@ -39,10 +36,7 @@ class UploadFailed(ClusterError):  # noqa: N818 -- the condition's reason
 
 
 def check_permissions(connection: Connection, namespace: str, name: str) -> None:
-    """Raise UploadFailed if the user may not upload the project's archive for the job `name`.
-
-    The user must also be allowed to delete the job, in case the upload fails.
-    """
+    """Raise UploadFailed unless the user may upload the archive, and delete the job if that fails."""
     job = {"group": names.GROUP, "resource": names.PLURAL, "name": name}
     pod = {"resource": "pods", "name": names.upload_name(name)}
     needed = {
@@ -78,11 +72,7 @@ def _is_denied(connection: Connection, attributes: Object) -> bool:
 
 
 def upload(connection: Connection, job: Object, archive: bytes, progress: UploadProgress | None) -> Object:
-    """Send a project's archive to the pod that receives it for a new job, and return the updated job.
-
-    `progress` gets the number of bytes sent and what the upload is waiting for. If the upload fails or is
-    interrupted, the job is deleted.
-    """
+    """Send the archive to a new job's upload pod, and return the updated job. A failure deletes it."""
     created = job_of(job)
     connection = connection.within(created.namespace)
     try:
@@ -139,10 +129,7 @@ def _read_again(connection: Connection, meta: Object) -> Object:
 
 
 def _waiting_for(job: Object) -> str:
-    """Return what the upload of a new job's project is waiting for, or "" once it is complete.
-
-    Raises ClusterError if the upload has failed.
-    """
+    """Return what the upload is waiting for, or "" once it is complete. Raises ClusterError."""
     parsed = job_of(job)
     accepted = parsed.condition("Accepted")
     if parsed.images:  # the operator has planned the job
