@@ -25,11 +25,9 @@ MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 _STATUS = msgspec.json.Decoder(AggregatorStatus)
 MIN_SCRAPE_SECONDS: Final = 0.25
 MAX_SCRAPE_SECONDS: Final = 15.0
-"""The longest time between two scrapes of a local aggregator's metrics. It is a typical scrape interval of
-Prometheus."""
+"""A typical scrape interval of Prometheus."""
 SCRAPES_PER_WINDOW: Final = 4
-"""How many times the aggregator's metrics are scraped per `stragglers.window.seconds`, the period over which
-step times are compared, within limits on the interval. With several scrapes, one or two can fail."""
+"""With several scrapes per window, one or two can fail."""
 _NAMES: Final = frozenset({HEARTBEAT, *METRICS})
 
 
@@ -53,10 +51,7 @@ class AggregatorClient:
             raise UnreachableError(f"GET /status: invalid response: {error}") from error
 
     def control(self, desired: Desired) -> bool:
-        """Send the aggregator its desired state, such as the list of workers, with `POST /control`.
-
-        Returns False if it already has a newer one. Raises UnreachableError.
-        """
+        """`POST /control`. Returns False if the aggregator has a newer state. Raises UnreachableError."""
         code, body = self._request("POST", "/control", msgspec.json.encode(desired))
         if code == 409:
             return False
@@ -109,10 +104,7 @@ class AggregatorClient:
 
 
 class StatusPoller:
-    """A thread that polls a local aggregator's status over HTTP.
-
-    It also sends the desired state, such as the list of workers, until the aggregator has applied it.
-    """
+    """A thread that polls a local aggregator's status, and sends it the desired state."""
 
     def __init__(self, http_file: Path, epoch: int, token: str, changed: Callable[[], None]) -> None:
         self._http_file = http_file
@@ -123,8 +115,7 @@ class StatusPoller:
         self._desired: Desired | None = None
         self.latest: AggregatorStatus | None = None
         self._asked_at: float | None = None
-        """The monotonic time of the oldest request that the aggregator has not answered; None if there is
-        none."""
+        """The monotonic time of the oldest unanswered request."""
         self._closed = threading.Event()
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"poll-{epoch}", daemon=True)
@@ -137,7 +128,7 @@ class StatusPoller:
         return 0.0 if asked_at is None else time.monotonic() - asked_at
 
     def set_desired(self, desired: Desired) -> None:
-        """Keep sending the aggregator its desired state, such as the worker list, until it is applied."""
+        """Keep sending the desired state until the aggregator has applied it."""
         if desired != self._desired:
             self._desired = desired
             self._wake.set()
@@ -195,11 +186,7 @@ class StatusPoller:
 
 
 def read_port(http_file: Path, epoch: int | None = None) -> int | None:
-    """Return the HTTP port that a local process has written to `http_file`.
-
-    Returns None if the file is missing or invalid. If `epoch` is given, a file that holds more than a bare
-    port must also be from the aggregator with that number, which counts the job's aggregators from 1.
-    """
+    """Return the port in `http_file`; None if that is missing, invalid, or of another `epoch`."""
     try:
         document = json.loads(http_file.read_bytes())
     except (OSError, ValueError):
@@ -258,10 +245,7 @@ class SampleReader:
 
 
 def parse_series(text: str, at: float) -> Iterator[Series]:
-    """Yield the samples in Prometheus text that are needed to detect slow workers, such as step times.
-
-    `at` is the Unix time of the scrape. Raises ValueError if the text is malformed.
-    """
+    """Yield the samples that straggler detection needs, as of `at`. Raises ValueError if malformed."""
     for family in text_string_to_metric_families(text):
         for sample in family.samples:
             if sample.name in _NAMES:

@@ -34,11 +34,9 @@ _PARTIAL_MARKER: Final = temporary_prefix(MARKER) + "*"
 _FILES: Final = (*MODELS, *(ABANDONED + name for name in MODELS), EVALUATING, INITIAL, PROGRESS_FILE)
 _PATTERNS: Final = (f"({ABANDONED})?{PATTERN}", r"\.writing-(\d{8,}|removed)-[0-9a-f]{32}", RECORD_PATTERN)
 WRITTEN_NAMES: Final = re.compile("|".join([*_PATTERNS, *map(re.escape, _FILES)]))
-"""Matches the names of the checkpoints, models and other files that the aggregator writes directly in a
-checkpoint directory, except for its `claims/` folder."""
+"""Matches what the aggregator writes directly in a checkpoint directory, except for `claims/`."""
 _LOCK_TIMEOUT_SECONDS: Final = 1.0
-"""How long to wait for a checkpoint directory's lock before reporting that another job uses it. A rejected
-run or `backupsync delete` holds the lock only briefly."""
+"""A rejected run or `backupsync delete` holds a checkpoint directory's lock only this briefly."""
 
 
 class Owner(Struct, frozen=True):
@@ -50,11 +48,7 @@ class Owner(Struct, frozen=True):
 
 @contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Create the checkpoint directory `path`, and hold its lock.
-
-    Raises BackupSyncError if it is in use or cannot be written. On a file system without locks, it never
-    counts as in use.
-    """
+    """Create a checkpoint directory and hold its lock, if the file system has any. Raises BackupSyncError."""
     handle = _lock(path)
     try:
         yield
@@ -63,11 +57,7 @@ def locked(path: Path) -> Iterator[None]:
 
 
 def check(path: Path, job: str, *, replace: bool) -> None:
-    """Raise BackupSyncError if a new run of `job` must not write its checkpoints to the directory `path`.
-
-    The directory must be missing, be empty, or belong to a job of that name. It may contain earlier
-    checkpoints only with `replace`, the user's permission to delete them.
-    """
+    """Raise BackupSyncError unless the directory `path` is missing or empty, or passes `admit`."""
     try:
         path.lstat()
         if not is_dir(path):
@@ -82,11 +72,7 @@ def check(path: Path, job: str, *, replace: bool) -> None:
 
 
 def admit(path: Path | str, owner: Owner | None, job: str, *, overwrites: bool) -> None:
-    """Raise BackupSyncError unless a new run of `job` may use a checkpoint location that has files.
-
-    Its `owner` must be a job of the same name, and `overwrites` must be false: it says that the run would
-    overwrite earlier checkpoints without `--replace`.
-    """
+    """Raise BackupSyncError unless `owner` has the name `job`, and no checkpoint would be overwritten."""
     if owner is None:
         raise _path_error(
             path, "contains files that BackupSync did not write; choose an empty or a new directory"
@@ -118,10 +104,9 @@ def check_same_run(path: Path, uid: str) -> None:
 
 
 def check_not_taken_over(location: str, uid: str, subject: str) -> None:
-    """Raise BackupSyncError if the checkpoints at `location` are now those of another run than `uid`.
+    """Raise BackupSyncError, which begins with `subject`, if another run has taken `location` over.
 
-    Whatever reads a job's checkpoints by the job's name calls this first. `location` is a directory or an
-    object store URL, and `subject` begins the message, as in "job digits".
+    Whatever reads a job's checkpoints by the job's name calls this first.
     """
     if owner := taken_over_by(location, uid):
         raise BackupSyncError(
@@ -157,10 +142,9 @@ def clear(path: Path) -> None:
 
 
 def delete(path: Path, job: str, uid: str | None = None) -> bool:
-    """Delete the job's checkpoints in `path`, and that directory if it is then empty. Returns True.
+    """Delete the checkpoints in `path` if the job, or its run `uid`, owns them; return whether it does.
 
-    If the job does not own the directory, nothing is deleted and False is returned. With `uid`, another run
-    of a job with the same name does not count as that job. Raises BackupSyncError while a run uses it.
+    The directory is deleted too if it is then empty. Raises BackupSyncError while a run uses it.
     """
     if not _belongs_to(path, job, uid):
         return False
@@ -185,7 +169,6 @@ def owner_of(path: Path) -> Owner | None:
 
 
 def _written(path: Path) -> list[Path]:
-    """Return the checkpoints and models in `path`, including partial ones."""
     return [entry for entry in path.iterdir() if WRITTEN_NAMES.fullmatch(entry.name)]
 
 
@@ -231,12 +214,7 @@ def _path_error(path: Path | str, why: str) -> BackupSyncError:
 
 
 def check_store(address: str, job: str, *, replace: bool) -> None:
-    """Raise BackupSyncError if a new run of `job` must not write its checkpoints to this object store URL.
-
-    The location must be empty or belong to a job of that name. It may contain earlier checkpoints only with
-    `replace`, the user's permission to delete them. A store has no locks, so two running jobs are kept apart
-    only by the ownership files that their aggregators write in `claims/`.
-    """
+    """Like `check`, for an object store. It has no locks, so only `claims/` keeps running jobs apart."""
     store = ObjectStore(address)
     if names := store.names():
         has_checkpoints = any(WRITTEN_NAMES.fullmatch(name.partition("/")[0]) for name in names)
@@ -244,20 +222,14 @@ def check_store(address: str, job: str, *, replace: bool) -> None:
 
 
 def claim_store(address: str, job: str, uid: str) -> None:
-    """Mark a checkpoint location in an object store as this job's, and delete an earlier run's files.
-
-    Raises BackupSyncError.
-    """
+    """Mark a location in an object store as this job's, and delete an earlier run's files."""
     store = ObjectStore(address)
     store.write(MARKER, msgspec.json.encode(Owner(job, uid)))
     store.remove(*_written_keys(store))
 
 
 def delete_from_store(address: str, job: str, uid: str) -> bool:
-    """Delete a run's checkpoints and other files from an object store, and return True.
-
-    Nothing is deleted, and False is returned, unless the location is marked as that of this `job` and `uid`.
-    """
+    """Delete a run's files from an object store if it owns the location, and return whether it does."""
     store = ObjectStore(address)
     if _store_owner(store) != Owner(job, uid):
         return False

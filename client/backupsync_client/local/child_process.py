@@ -22,13 +22,11 @@ from backupsync.runtime.process import fast_exit
 from backupsync.runtime.stdio import lossy_stream
 
 TIME_SLICE_SECONDS: Final = 0.05
-"""The time slice that a local worker requests from the Linux scheduler. The default of 1-2 ms is shorter than
-a step, so workers that share a CPU would evict each other's cache."""
+"""The default of 1-2 ms is shorter than a step, so workers on one CPU would evict each other's cache."""
 _SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}
 """The number of Linux's sched_setattr system call, by CPU architecture. glibc has no wrapper before 2.41."""
 _ATTRIBUTES: Final = struct.Struct("=IIQiIQQQII")
-"""The layout of `struct sched_attr` for sched_setattr(2): size, policy, flags, nice, priority, runtime,
-deadline, period, and the minimum and maximum utilization."""
+"""`struct sched_attr`: size, policy, flags, nice, priority, runtime, deadline, period, two utilizations."""
 _KEEP_POLICY: Final = 0x08
 ROLE_MODULES = {
     "worker": "backupsync_worker.main",
@@ -36,17 +34,16 @@ ROLE_MODULES = {
     "shard": "backupsync_aggregator.shard.main",
 }
 DDP_WORKER: Final = "ddp-worker"
-"""The role name under which a DDP job's worker process is started. Unlike the role "worker", it gets no
-performance tuning, such as longer scheduler time slices."""
+"""The role of a DDP job's worker, which gets no tuning such as longer time slices."""
 _MODULES: Final = ROLE_MODULES | {DDP_WORKER: "backupsync_worker.ddp.launch.launcher"}
 _PR_SET_PDEATHSIG = 1
 
 
 def request_long_time_slices() -> None:
-    """Ask the Linux scheduler for long time slices for this thread and its future threads.
+    """Ask Linux for long time slices for this thread and its future threads.
 
-    Older kernels ignore the request. Processes with shorter slices, such as the aggregator, still get the CPU
-    immediately.
+    Older kernels ignore that. Processes with shorter slices, such as the aggregator, still get the CPU at
+    once.
     """
     number = _SCHED_SETATTR.get(platform.machine())
     if sys.platform != "linux" or number is None:
@@ -71,11 +68,7 @@ def run_role(
     environment: Mapping[str, str] | None = None,
     streams: Sequence[Connection] = (),
 ) -> None:
-    """Run a newly forked process of a local job as a worker, aggregator or other `role`. Never returns.
-
-    `launch` is the configuration for the role's `main`, and `environment` has variables to set. Stdout and
-    stderr go to `streams` if they are given, and otherwise to the file `log`.
-    """
+    """Run a newly forked process as `role`, and exit. Its output goes to `streams`, or else to `log`."""
     # With a new session, Ctrl-C reaches only the engine, and the program's subprocesses (DataLoader workers)
     # can be killed with it as one process group.
     os.setsid()
@@ -126,12 +119,10 @@ def _redirect_output(log: str, streams: Sequence[Connection] = ()) -> None:
 
 
 def _reset_multiprocessing() -> None:
-    """Reset multiprocessing and `sys.argv` to those of a process started from a shell.
-
-    Otherwise a `DataLoader` would use the forkserver start method, which imports torch again and rejects
-    lambdas, and libraries would mistake this process for a helper.
-    """
+    """Reset multiprocessing and `sys.argv` to those of a process started from a shell."""
+    # With the forkserver's method, a DataLoader would import torch again and reject lambdas.
     multiprocessing.set_start_method(None, force=True)
+    # Otherwise libraries would mistake this process for a helper.
     multiprocessing.current_process().name = "MainProcess"
     multiprocessing.process._parent_process = None  # type: ignore[attr-defined]
     del sys.argv[1:]  # the command line of `backupsync run`

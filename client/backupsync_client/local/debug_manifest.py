@@ -9,15 +9,11 @@ from backupsync.spec.training import Scaling
 _NEVER_SECONDS: Final = 1e9
 """A timeout that never expires: about 30 years, because JSON has no infinity."""
 _WIRE_TIMEOUT_SECONDS: Final = 600.0
-"""The `wire.timeoutSeconds` of a `--debug` run, which is the most that a manifest allows. That is enough,
-because it limits only the worker's wait for the aggregator, which no debugger pauses."""
+"""The most that a manifest allows. It limits only the wait for the aggregator, which no debugger pauses."""
 
 
 def debug_job(job: BackupSyncJob) -> BackupSyncJob:
-    """Return a copy of the job for `run --debug`: one worker process, no deadlines and no checkpoints.
-
-    Raises BackupSyncError for a DDP job, which cannot be debugged in this way.
-    """
+    """Return the job with one worker process, no deadlines and no checkpoints. Refuses a DDP job."""
     if job.spec.is_ddp:
         raise BackupSyncError(
             f"--debug: needs a Program, but job {job.metadata.name} runs a script in DDP mode; omit the "

@@ -52,10 +52,7 @@ _DESIRED: Final = Desired(
 
 @contextmanager
 def temporary_state(name: str) -> Iterator[JobDirectory]:
-    """Yield a temporary directory for the logs and other runtime files of the local job `name`.
-
-    It is removed afterwards, even if an IDE kills this process.
-    """
+    """Yield a temporary state directory, which is removed even if an IDE kills this process."""
     root = Path(tempfile.mkdtemp(prefix="backupsync-", dir=directory_for_sockets()))
     guard = remove_on_close(root)
     try:
@@ -74,13 +71,9 @@ def train(
     log_format: str,
     show: Callable[[AggregatorStatus], None],
 ) -> AggregatorStatus | Exception:
-    """Train a job for `run --debug`, with this process as its worker and the aggregator as a subprocess.
+    """Train a job, and return its final status or the exception that ended the worker.
 
-    `manifest` is the path of the job's manifest, by which its program is found. `directory` receives the
-    runtime files, such as the aggregator's log in `log_format`. `show` is called with the status every few
-    seconds.
-
-    Returns the job's final status, or the exception that ended the worker. Raises BackupSyncError.
+    `show` is called with the status every few seconds. Raises BackupSyncError.
     """
     settings = RunSettings(
         uid=str(uuid.uuid4()),
@@ -112,11 +105,7 @@ def train(
 
 
 class _Aggregator:
-    """Runs the aggregator of a `--debug` run as a subprocess, and polls its status.
-
-    It is started without `multiprocessing`, so that the user's program finds that module in its initial
-    state.
-    """
+    """The aggregator, started without `multiprocessing` so that the program finds that module unused."""
 
     def __init__(self, launch: Launch, directory: JobDirectory) -> None:
         self._token = control_token(launch.key())

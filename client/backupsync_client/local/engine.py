@@ -55,8 +55,7 @@ from backupsync_client.local.validation import changes, require_capacity, valida
 from backupsync_client.local.virtual_time import with_process_count
 
 RECONCILE_SECONDS = 0.2
-"""The longest time between two reconciles of a local job. Its stored manifest, job.json, is polled for edits
-at least this often."""
+"""The longest time between two reconciles, each of which also looks for edits of job.json."""
 SAVE_SECONDS = 1.0
 """How often a local job's status is written to disk if only its training progress has changed."""
 MAX_UNSAVED_SECONDS = 60.0
@@ -117,11 +116,7 @@ class Engine:
 
     @property
     def _planned_job(self) -> BackupSyncJob:
-        """The manifest from which the processes to run are derived.
-
-        It is the current one, except with `--virtual`, where its workers are the few real processes that
-        compute for all simulated workers.
-        """
+        """The current manifest; with `--virtual`, resized to the processes that really compute."""
         return with_process_count(self._job, self._settings.virtual_processes)
 
     @property
@@ -168,11 +163,7 @@ class Engine:
             self._wait(result.requeue_after)
 
     def _report_killed_save(self) -> None:
-        """After a second Ctrl-C, kill a DDP job's workers and report if that may have cut a save short.
-
-        This applies only to a script that saves a checkpoint on SIGTERM. It reconciles once more, and emits
-        the resulting events but executes no other action.
-        """
+        """After a second Ctrl-C, kill a DDP job's workers and report if that may have cut a save short."""
         if not self._job.spec.program.saves_on_sigterm:
             return
         self._processes.kill_all()
@@ -208,15 +199,13 @@ class Engine:
         return result
 
     def _with_final_status(self, replica: Replica) -> Replica:
-        """Return `replica`, with its final status if it is an aggregator that has stopped on request.
-
-        It may exit before a poll sees it as suspended, so that status is read from its termination message.
-        """
+        """Return `replica`, with its final status if it is an aggregator that has stopped on request."""
         progress = self._status.progress
         is_awaited = self._status.halting_since is not None and replica.id.role == "aggregator"
         if not is_awaited or replica.phase != "Exited" or progress is None or progress.phase == "Suspended":
             return replica
         try:
+            # It may exit before a poll sees it as suspended.
             message = self._launches.aggregator_message(replica.id.attempt).read_text(errors="replace")
         except OSError:
             return replica
@@ -228,10 +217,7 @@ class Engine:
         return structs.replace(replica, final=final)
 
     def _switch_logs(self) -> None:
-        """Direct each DDP worker's output to the log file for the latest start of its ranks.
-
-        The ranks can restart inside a running worker process, and each start gets its own log.
-        """
+        """Give each start of a DDP worker's ranks its own log, also if they restart inside their process."""
         if self._status.group.started_at is None:
             return
         for member in self._status.members:
@@ -251,14 +237,12 @@ class Engine:
         return self._poller.latest if self._processes.pid(replica) is not None else None
 
     def _status_before_stop(self) -> AggregatorStatus | None:
-        """Return the aggregator's status for a job that must stop, or None if it does not answer.
-
-        A stop does not wait for an aggregator that has never answered. If no poll has reached it, it is
-        therefore asked once more, because it may have begun to train since the last one.
-        """
+        """Return the aggregator's status for a job that must stop, or None if it does not answer."""
         poller = self._poller
         if poller is None or poller.latest is not None or self._status.phase == "Suspended":
             return self._aggregator_status()
+        # A stop does not wait for an aggregator that has never answered, but it may have begun to train since
+        # the last poll.
         is_running = self._processes.pid(ReplicaId("aggregator", 0, poller.epoch)) is not None
         return poller.fetch_status() if is_running else None
 
@@ -281,10 +265,7 @@ class Engine:
             self._emit(event("Normal", reasons.SPEC_CHANGED, difference))
 
     def _try_save(self, result: Plan) -> bool:
-        """Write the job status of a reconcile's `result`, and return whether that succeeded.
-
-        If it did not, the caller must not execute the result's actions.
-        """
+        """Write the plan's status and return whether that worked. If not, its actions must not run."""
         try:
             # The aggregator recreates a deleted directory for its checkpoints, but not this file.
             self._directory.key_file.stat()
@@ -296,11 +277,7 @@ class Engine:
         return True
 
     def _tolerate(self, error: OSError) -> None:
-        """Handle a failure to write the job's status, as on a full disk: warn once, and let the job go on.
-
-        Raises BackupSyncError if the failures last for `MAX_UNSAVED_SECONDS`, or if the state directory is
-        gone.
-        """
+        """Warn once that the status cannot be written, and raise if that lasts or the directory is gone."""
         now = time.monotonic()
         path = self._directory.path
         if self._unwritten_since is None:
@@ -414,11 +391,7 @@ class Engine:
         )
 
     def _progress(self) -> AggregatorStatus | None:
-        """Return the aggregator's last saved status, or None if there is none.
-
-        If the aggregator has been replaced since, the outdated training rate, ETA, and lists of workers and
-        parameter server shards are cleared.
-        """
+        """Return the last saved status, without what a replacement of the aggregator has outdated."""
         progress = self._status.progress
         if progress is None or progress.epoch == self._status.aggregator.attempt:
             return progress

@@ -44,10 +44,7 @@ def append_event(path: Path, event: Event) -> None:
 
 
 def read_events(path: Path) -> Iterator[Event]:
-    """Yield a local job's events from the JSON Lines file at `path`, oldest first.
-
-    An incomplete last line is skipped, and a missing file yields nothing. Raises BackupSyncError.
-    """
+    """Yield the complete events in a file, if it exists, oldest first. Raises BackupSyncError."""
     try:
         with path.open("rb") as file:
             for block in line_blocks(file, "delete the file"):
@@ -61,10 +58,7 @@ def read_events(path: Path) -> Iterator[Event]:
 def event(
     kind: Literal["Normal", "Warning"], reason: reasons.Reason, message: str, detail: str = "", role: str = ""
 ) -> Event:
-    """Create a local job's event with the current time.
-
-    `detail` is a process's error output, such as a traceback, and `role` is its role, such as "worker".
-    """
+    """Create a local job's event with the current time."""
     return Event(at=time.time(), kind=kind, reason=reason, message=message, detail=detail, role=role)
 
 

@@ -16,10 +16,7 @@ _LOCK_TIMEOUT_SECONDS = 1.0
 
 
 def write_atomically(path: Path, data: bytes, *, durable: bool = True, mode: int = 0o600) -> None:
-    """Replace the content of `path` atomically, with fsync if `durable`. Raises OSError.
-
-    The file gets the permissions `mode`, even if it had others before.
-    """
+    """Replace the content and `mode` of `path` atomically, with fsync if `durable`. Raises OSError."""
     handle, name = tempfile.mkstemp(prefix=temporary_prefix(path.name), dir=path.parent)
     try:
         with os.fdopen(handle, "wb") as file:
@@ -76,10 +73,7 @@ class JobLock:
 
     @contextmanager
     def held(self, job: str) -> Iterator[None]:
-        """Hold a local job's lock during the block, so that no other process can run that job.
-
-        Raises BackupSyncError if another process holds it.
-        """
+        """Hold the lock during the block. Raises BackupSyncError if another process holds it."""
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             handle = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

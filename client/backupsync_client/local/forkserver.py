@@ -27,15 +27,12 @@ Idle OpenMP threads would spin for milliseconds after each operation, on other w
 such as a gradient into shared memory, take half the time when they bypass the cache.
 """
 SAFE_PATH: Final = ("PYTHONSAFEPATH", "backupsync")
-"""The name and value of an environment variable that keeps the working directory off the forkserver's
-`sys.path`. The forkserver then unsets it, so that the user's subprocesses do not inherit it."""
+"""Keeps the working directory off the forkserver's `sys.path`. The user's subprocesses do not get it."""
 PRELOADED: Final = "backupsync_client.local.forkserver_preload"
 _started: dict[str, str] = {}
-"""Empty until this process has started its forkserver. It then holds that server's PYTHONHASHSEED under the
-key "seed"."""
+"""Empty until this process has started its forkserver, whose PYTHONHASHSEED is then under "seed"."""
 _start_lock: Final = threading.Lock()
-"""Held while the forkserver is started, because that temporarily changes process-wide state, such as the
-environment and the signal handlers."""
+"""Starting the forkserver briefly changes process-wide state, such as the environment and signals."""
 
 
 @contextmanager
@@ -55,10 +52,7 @@ def forkserver_environment(hash_seed: str) -> Iterator[None]:
 
 @contextmanager
 def ignore_terminal_signals() -> Iterator[None]:
-    """Temporarily ignore SIGINT, SIGQUIT and SIGHUP, so that new processes ignore them too.
-
-    This does nothing outside the main thread.
-    """
+    """In the main thread, temporarily ignore SIGINT, SIGQUIT and SIGHUP, so that new processes do too."""
     saved = {}
     try:
         # Raised outside the main thread, where there is no terminal to guard against.
@@ -84,10 +78,7 @@ def short_tempdir() -> Iterator[None]:
 
 @contextmanager
 def discard_stderr() -> Iterator[None]:
-    """Temporarily send stderr to /dev/null, so that a process that is started meanwhile inherits that.
-
-    This silences multiprocessing's resource tracker, which would warn when it cleans up after killed workers.
-    """
+    """Temporarily discard stderr, to silence the resource tracker's warnings about killed workers."""
     saved = os.dup(2)
     devnull = os.open(os.devnull, os.O_WRONLY)
     try:
@@ -100,10 +91,9 @@ def discard_stderr() -> Iterator[None]:
 
 
 def start_forkserver(seed: str | None = None, also: Sequence[str] = ()) -> None:
-    """Start the forkserver unless it is running. It imports torch and the modules `also` in the background.
+    """Start the forkserver unless it is running. It imports torch and `also` in the background.
 
-    `seed` is its PYTHONHASHSEED; None keeps the previous or default one. A forkserver with a different seed
-    is restarted, so pass a seed only while no job is running.
+    One with another PYTHONHASHSEED is restarted, so pass a `seed` only while no job is running.
     """
     with _start_lock:
         if _is_running() and seed in (None, _started.get("seed", seed)):  # or started by other code
@@ -122,10 +112,7 @@ def start_forkserver(seed: str | None = None, also: Sequence[str] = ()) -> None:
 
 
 def _create_temp_dir() -> None:
-    """Give multiprocessing a new temporary directory, which is removed when this process ends.
-
-    It replaces any directory that was inherited from a parent process.
-    """
+    """Give multiprocessing a new directory in place of an inherited one, until this process ends."""
     multiprocessing.current_process()._config.pop("tempdir", None)  # type: ignore[attr-defined]
     remove_on_close(get_temp_dir())
 
@@ -156,10 +143,7 @@ def start_process(target: Callable[..., None], args: tuple[Any, ...], name: str)
 
 
 def call_in_fork(name: str, function: Callable[..., Any], *args: Any, timeout: float | None = None) -> Any:
-    """Return `function(*args)` as computed in a fork of the forkserver, a process called `name`.
-
-    Return None if the function raises, the fork dies, or `timeout` seconds pass.
-    """
+    """Return `function(*args)` from a fork; None if it raises, the fork dies, or `timeout` passes."""
     receiver, sender = multiprocessing.get_context("forkserver").Pipe(duplex=False)
     process = start_process(_send_result, (sender, function, *args), name)
     sender.close()

@@ -30,11 +30,7 @@ _SERVER = os.getpid()
 
 
 def _freeze_later_imports() -> None:
-    """Call `gc.freeze()` before the forkserver forks, to cover the modules that it has imported since.
-
-    A child's garbage collector then leaves their memory shared. This does nothing when a user's program
-    forks.
-    """
+    """Freeze what the forkserver has imported since, so that a child's collector leaves it shared."""
     if os.getpid() == _SERVER:
         gc.freeze()
 

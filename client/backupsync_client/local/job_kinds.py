@@ -31,18 +31,12 @@ _FIRST_ON_NODE: Final = re.compile(
 
 
 class JobKind:
-    """What a local run does differently for each kind of job, such as how it starts the workers.
-
-    This base class is for jobs whose aggregator runs the optimizer that the manifest declares. Its subclass
-    covers DDP jobs.
-    """
+    """What a local run does for a job with a parameter server. A subclass covers DDP jobs."""
 
     before_first_step = ""
-    """The text that the progress line shows before the first training step. If it is empty, the line shows
-    iteration 0."""
+    """What the progress line shows before the first step; if empty, iteration 0."""
     logs_hint = ""
-    """A hint that a run's summary prints below the path of the logs, with the placeholders {job} and {place}
-    (the options that find the job). Empty for none."""
+    """A hint below the path of the logs, with {job} and {place}, the options that find the job."""
 
     def __init__(self, spec: JobSpec) -> None:
         self.spec = spec
@@ -64,19 +58,12 @@ class JobKind:
         """Raise BackupSyncError if the running job cannot change to the numbers of workers in `after`."""
 
     def reason_to_discard(self, _status: JobStatus, /) -> str:
-        """Return why a new run may overwrite the job's previous run without `--replace`, or "" if it may not.
-
-        The argument is the previous run's status, and the result is a phrase such as "has failed".
-        """
+        """Return why the previous run may be overwritten without `--replace`, as "has failed"; or ""."""
         return ""
 
     @contextmanager
     def worker_launcher(self, launches: LaunchBuilder) -> Iterator[_WorkerLauncher]:
-        """Yield the function that builds each worker process's configuration with the builder `launches`.
-
-        Anything that the workers share, such as a DDP job's rendezvous port, stays reserved until the context
-        exits.
-        """
+        """Yield the builder of the workers' configurations, and meanwhile reserve what they share."""
         yield lambda job, replica, starts, _: launches.worker(job, replica, starts)
 
     def phase(self, aggregator: AggregatorStatus) -> str:
@@ -97,11 +84,7 @@ class _DdpJob(JobKind):
         return f"{self.spec.program.target} in DDP mode"
 
     def script_warning(self, directory: Path) -> str:
-        """Return a warning if the script's source tests for local rank 0 and the job has several workers.
-
-        Every worker is a torchrun node with its own local rank 0, but in a local run they all share one disk.
-        Returns "" if there is nothing to warn of.
-        """
+        """Warn if the script tests for local rank 0, of which several would share this machine's disk."""
         program = self.spec.program
         total = self.spec.aggregation.total
         name = program.script or f"{str(program.module).replace('.', '/')}.py"

@@ -56,11 +56,9 @@ class RunOptions(Struct, frozen=True, kw_only=True):
     log_format: str = "text"
     injection: dict[str, Any] | None = None
     virtual: bool = False
-    """Whether to train on a simulated clock (`--virtual`). Nothing waits for slow workers: the clock advances
-    by the step times that the field `injection` gives for each worker."""
+    """Whether to train on a simulated clock, which advances by the step times in `injection`."""
     processes: int | None = None
-    """With `--virtual`, among how many OS processes the simulated workers' gradient computations are divided.
-    None chooses that from the cores and the workers."""
+    """With `virtual`, how many processes compute the gradients; None chooses that from the cores."""
     standalone: bool = False
     """Present the workers of a DDP job to its script as one torchrun node, instead of one node each."""
     shows_output: bool = True
@@ -68,8 +66,7 @@ class RunOptions(Struct, frozen=True, kw_only=True):
     resolves_defaults: bool = True
     """False for a replay, which must not get settings that the recorded run lacked."""
     command_line: str = ""
-    """The manifest or script and its options, as given on the command line, for the suggested command that
-    resumes the job."""
+    """The manifest or script and its options as given, for the suggested command that resumes the job."""
 
 
 class PreparedJob(Struct, frozen=True, kw_only=True):
@@ -91,10 +88,9 @@ def admitted(
     options: RunOptions,
     waiting: AbstractContextManager[object] | None = None,
 ) -> Iterator[PreparedJob]:
-    """Check that a local job can start, write its state directory, and yield the prepared job.
+    """Check that a job can start, prepare it, and lock it and its checkpoints until the block ends.
 
-    The job and its checkpoint directory are locked against other runs until the block ends. The context
-    manager `waiting`, such as a spinner, is entered during the checks that have to import torch.
+    `waiting`, such as a spinner, is entered during the checks that have to import torch.
     """
     if options.replace and options.resume:
         raise BackupSyncError("--replace deletes the checkpoints that --resume needs; use only one of them")
@@ -110,10 +106,7 @@ def admitted(
 
 
 def check_can_start(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) -> None:
-    """Raise BackupSyncError if a local job cannot start or resume.
-
-    This writes nothing. The caller holds `directory.lock`, which keeps out other runs of the job.
-    """
+    """Raise BackupSyncError if a job cannot start or resume. The caller holds `directory.lock`."""
     if not options.replace:
         directory.require_supported()
     choose_port(job.spec)
@@ -132,10 +125,7 @@ def check_can_start(job: BackupSyncJob, directory: JobDirectory, options: RunOpt
 
 
 def _virtual_processes(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) -> int:
-    """Return how many OS processes compute the gradients of the workers that `--virtual` simulates.
-
-    That is 0 unless the option is given, or the job resumes a run that had it.
-    """
+    """Return the processes of a run with `--virtual`, also of a resumed one; otherwise 0."""
     if options.virtual:
         return processes_for(job.spec, options.processes)
     before = directory.read_settings().virtual_processes if _resumes(directory, options) else 0
@@ -143,9 +133,7 @@ def _virtual_processes(job: BackupSyncJob, directory: JobDirectory, options: Run
 
 
 def prepare(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options: RunOptions) -> PreparedJob:
-    """Write the state directory of a new or resumed local job that has passed `check_can_start`.
-
-    A new run deletes the state and checkpoints of the run that it replaces. Raises BackupSyncError.
+    """Write the state of a job that has passed `check_can_start`, deleting any run that it replaces.
 
     The caller holds the job's lock and, if another job could use it, the checkpoint directory's.
     """
@@ -157,10 +145,7 @@ def prepare(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
 
 
 def start(prepared: PreparedJob, observer: Observer, options: RunOptions) -> Engine:
-    """Return the `Engine` whose `run` method runs the prepared job, and shows its progress in `observer`.
-
-    This also starts the forkserver, from which the job's processes are forked.
-    """
+    """Start the forkserver, and return the engine that runs the prepared job."""
     start_forkserver(prepared.settings.hash_seed)
     return Engine(
         prepared.directory, prepared.settings, observer, options.log_format, shows_output=options.shows_output
@@ -168,10 +153,7 @@ def start(prepared: PreparedJob, observer: Observer, options: RunOptions) -> Eng
 
 
 def checkpoint_path(job: BackupSyncJob, directory: JobDirectory) -> Path:
-    """Return a local job's checkpoint directory: `checkpoint.path`, or else one in its state directory.
-
-    The latter also applies if the path is the URL of an object store.
-    """
+    """Return `checkpoint.path` if it is local, or else a directory in the job's state directory."""
     path = job.spec.checkpoint.path
     return directory.checkpoints if path is None or is_store_url(path) else Path(path).expanduser().absolute()
 
@@ -276,10 +258,7 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
 
 
 def due_resume_iteration(spec: JobSpec, location: str) -> int | None:
-    """Return the iteration that `checkpoint.resumeIteration` asks the job to go back to, or None.
-
-    Each value applies only once, so this is also None if a file in the checkpoint `location` records its use.
-    """
+    """Return `checkpoint.resumeIteration`, unless a file at `location` records that it was used."""
     iteration = spec.checkpoint.resume_iteration
     if iteration is None or ObjectStore(location).read(record_file(iteration)):
         return None
@@ -287,21 +266,17 @@ def due_resume_iteration(spec: JobSpec, location: str) -> int | None:
 
 
 def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, settings: RunSettings) -> None:
-    """Raise BackupSyncError if the program of `job` cannot resume an earlier run.
-
-    `stopped`, `status` and `settings` are that run's spec, status and settings. The kind of job must be the
-    same, because the checkpoints that a script writes and those that the aggregator writes are not
-    interchangeable. If training had begun, a DDP script must set `program.resumes`, and a script that had not
-    finished must run in its earlier working directory, because its paths may be relative.
-    """
+    """Raise BackupSyncError if the program of `job` cannot resume the `stopped` run."""
     name = job.metadata.name
     before = settings.working_directory
+    # The checkpoints of a script and those of the aggregator are not interchangeable.
     check_same_kind(name, job.spec, stopped)
     if status.begun and not kind_of(job.spec).can_resume:
         raise BackupSyncError(
             f"spec.program.resumes: is not set, so job {name} cannot continue its earlier run; start over "
             "with --replace, or set the field (--script-resumes) if the script loads its own checkpoints"
         )
+    # A script's paths may be relative to its working directory.
     resumable = status.begun and status.phase not in FINISHED
     if resumable and before is not UNSET and is_dir(Path(before)) and not Path(before).samefile("."):
         raise BackupSyncError(
@@ -311,10 +286,7 @@ def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, sett
 
 
 def _check_clock(job: BackupSyncJob, settings: RunSettings, options: RunOptions) -> None:
-    """Raise BackupSyncError if a resume would switch between real time and the clock of `--virtual`.
-
-    A job's trace cannot mix the two.
-    """
+    """Refuse a resume that switches between real and virtual time, which a trace cannot mix."""
     virtual = settings.virtual_processes > 0
     if options.injection is not None and options.virtual != virtual:
         option = "--inject" if virtual else "--virtual"
@@ -374,10 +346,7 @@ def _relative_path_hint(job: BackupSyncJob) -> str:
 
 
 def _with_checkpoint_path(job: BackupSyncJob, path: Path) -> BackupSyncJob:
-    """Return the job with `checkpoint.path` set to `path`, unless the manifest sets one.
-
-    Every local job thus has checkpoints from which a restarted aggregator can recover.
-    """
+    """Default `checkpoint.path` to `path`, so that a restarted aggregator can always recover."""
     if job.spec.checkpoint.path is not None:
         return job
     checkpoint = job.spec.checkpoint.model_copy(update={"path": str(path)})

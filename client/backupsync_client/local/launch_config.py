@@ -33,8 +33,7 @@ from backupsync_client.local.state_directory import JobDirectory, RunSettings
 _DRIVERS: Final = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 """Device files of the NVIDIA, AMD and WSL drivers. Without one, torch has no GPU."""
 _BALANCE_THRESHOLD: Final = 0.75
-"""The fraction of the first GPU's memory and multiprocessors that another GPU needs for workers to be spread
-over it. `torch.nn.DataParallel` warns of an imbalance at the same threshold."""
+"""The fraction of the first GPU's memory and multiprocessors that another needs, as in `DataParallel`."""
 _TIMEOUT_SECONDS: Final = 60.0
 """How long the detection of the GPUs may take."""
 _MAX_AGGREGATOR_THREADS: Final = 4
@@ -46,27 +45,19 @@ class Gpus(NamedTuple):
 
     variable: str = ""
     shared: tuple[str, ...] = ()
-    """The GPUs that workers are spread over: those that the user has made visible, or else those that are
-    about as capable as the first."""
+    """The GPUs to spread workers over: the user's visible ones, or those about as capable as the first."""
     others: tuple[str, ...] = ()
 
     def for_worker(self, rank: int, processes: int = 1) -> dict[str, str]:
-        """Return the variable, such as CUDA_VISIBLE_DEVICES, that lists a worker's own GPUs before the rest.
-
-        torch then uses those by default. The worker gets one for each of its `processes`. The result is empty
-        if there are not several GPUs to spread workers over.
-        """
+        """Return the variable that lists a GPU for each of a worker's `processes` before the rest."""
         if len(self.shared) < 2:
             return {}
         own = [self.shared[(rank * processes + n) % len(self.shared)] for n in range(processes)]
         return {self.variable: ",".join(dict.fromkeys([*own, *self.shared, *self.others]))}
 
     def only_for_worker(self, rank: int, processes: int) -> dict[str, str]:
-        """Return the variable, such as CUDA_VISIBLE_DEVICES, that shows a DDP worker only its own GPUs.
-
-        The worker gets one for each of its `processes`. Even much weaker GPUs are assigned, because NCCL
-        ranks cannot share a GPU. If there are fewer than two GPUs, the result is empty.
-        """
+        """Return the variable that shows a DDP worker only one GPU for each of its `processes`."""
+        # Even much weaker GPUs are assigned, because NCCL ranks cannot share one.
         gpus = (*self.shared, *self.others)
         if len(gpus) < 2:
             return {}
@@ -120,10 +111,7 @@ def endpoint_of(spec: JobSpec, port: int, runtime: Path) -> str:
 
 
 def choose_port(spec: JobSpec) -> int:
-    """Return a free TCP port for the aggregator, or 0 if the job uses Unix sockets (`transport: Ipc`).
-
-    Raises BackupSyncError if the port that the manifest requests is taken.
-    """
+    """Return the aggregator's TCP port, or 0 for Unix sockets. Raises BackupSyncError if it is taken."""
     wire = spec.aggregation.wire
     if wire.transport is not Transport.TCP:
         return 0
@@ -173,10 +161,7 @@ class LaunchBuilder:
         return ProcessConfig(launch, log, gpus)
 
     def worker_launch(self, job: BackupSyncJob, replica: ReplicaId, start: int) -> WorkerLaunch:
-        """Return a worker's launch settings, such as its rank, its threads and the aggregator's endpoint.
-
-        They serve both a forked worker and one in this process (`--debug`). `start` counts its restarts.
-        """
+        """Return the launch settings of a forked worker, or of one in this process (`--debug`)."""
         virtual = self._settings.virtual_processes > 0
         return WorkerLaunch(
             **self._common(job),
@@ -202,11 +187,7 @@ class LaunchBuilder:
     def ddp_worker(
         self, job: BackupSyncJob, replica: ReplicaId, starts: int, status: JobStatus, port: int
     ) -> ProcessConfig:
-        """Return the configuration of a worker in a DDP job whose worker 0 listens on `port`.
-
-        `starts` counts the worker's earlier starts. The job's `status` says whether the worker must wait for
-        an order before it starts its ranks.
-        """
+        """Return the configuration of a worker in a DDP job whose worker 0 listens on `port`."""
         launch, log, *_ = self.worker(job, replica, starts)
         message = self._runtime / f"termination-{replica.rank}-{replica.attempt}"
         message.write_bytes(b"")
@@ -229,11 +210,7 @@ class LaunchBuilder:
     def aggregator(
         self, job: BackupSyncJob, replica: ReplicaId, desired: Desired, *, begun: bool, resumes: int = 0
     ) -> ProcessConfig:
-        """Return the configuration of the aggregator process.
-
-        `desired` is the state that it should bring about, such as which workers belong to the job. `begun`
-        means that training has started, and `resumes` is how often the job has been resumed.
-        """
+        """Return the aggregator's configuration; `resumes` is how often the job has been resumed."""
         epoch = replica.attempt
         http_file = self._directory.http_file(epoch)
         http_file.unlink(missing_ok=True)
@@ -262,17 +239,11 @@ class LaunchBuilder:
         return ProcessConfig(launch, self._directory.aggregator_log(epoch), variables)
 
     def aggregator_message(self, epoch: int) -> Path:
-        """Return the file for an aggregator's termination message, which holds its final status.
-
-        `epoch` is the aggregator's number, which each replacement raises.
-        """
+        """Return the file for an aggregator's termination message, which holds its final status."""
         return self._runtime / f"termination-aggregator-{epoch}"
 
     def shard(self, job: BackupSyncJob, replica: ReplicaId) -> ProcessConfig:
-        """Return the configuration of a parameter server shard's process.
-
-        The shards divide equally the intra-op threads that a single aggregator would get.
-        """
+        """Return a shard's configuration. The shards divide the threads that an aggregator would get."""
         index = replica.rank
         attempt = replica.attempt
         aggregation = job.spec.aggregation
@@ -294,10 +265,7 @@ class LaunchBuilder:
         return self._settings.program_directory if job.spec.has_program_optimizer else msgspec.UNSET
 
     def _trace_limit(self, spec: JobSpec) -> int:
-        """Return the size limit of the job's trace, in bytes.
-
-        A `--replay` run has no limit, because its own temporary trace is needed in full to verify the result.
-        """
+        """Return the trace's limit in bytes. A replay has none, as it needs its whole trace to verify."""
         return _UNLIMITED_BYTES if self._settings.replay_trace is not None else spec.trace.limit_bytes
 
     def _common(self, job: BackupSyncJob) -> dict[str, Any]:

@@ -24,11 +24,7 @@ class Outputs:
     def __init__(
         self, directory: JobDirectory, trace: Path | None, report: Path | None, *, traced: bool = True
     ) -> None:
-        """Set up the outputs of the job whose files are in `directory`.
-
-        `trace` and `report` are the paths given with `--trace` and `--report`, or None. `traced` is False if
-        the manifest disables the trace.
-        """
+        """`trace` and `report` are the paths that the user gave; `traced` is the manifest's setting."""
         self._traced = traced
         self._directory = directory
         self._trace = trace
@@ -81,10 +77,7 @@ class Outputs:
                 )
 
     def link_trace(self) -> None:
-        """Make the `--trace` path a hard link to the job's trace file, so that it grows during the run.
-
-        Call this repeatedly, because the aggregator replaces that file when it compacts the trace.
-        """
+        """Hard-link `--trace` to the growing trace. Repeat this, as a compaction replaces that file."""
         if self._trace is None:
             return
         self._directory.trace_file.touch()
@@ -95,10 +88,7 @@ class Outputs:
             self._trace.hardlink_to(self._directory.trace_file)
 
     def finish(self) -> None:
-        """After the run, write its report, and copy its trace to the `--trace` path unless that is a link.
-
-        Errors are kept in `problem`, and do not fail the job.
-        """
+        """Write the report, and copy the trace unless it is linked. Errors only go into `problem`."""
         source = self._directory.trace_file
         for name, write in (("report", self._write_report), ("trace", self._copy_trace)):
             try:
@@ -108,10 +98,7 @@ class Outputs:
                 self.problem = self.problem or f"the {name} was not written: {error}"
 
     def ending(self, job: BackupSyncJob, status: JobStatus, go_on: str) -> RunSummary:
-        """Collect what the summary at the end of a run shows.
-
-        `go_on` tells the user how to resume the job.
-        """
+        """Collect the run's summary; `go_on` tells the user how to resume the job."""
         return RunSummary(
             job=job,
             status=status,
@@ -134,10 +121,7 @@ class Outputs:
             shutil.copyfile(source, self._trace)
 
     def _with_final_status(self, report: Report) -> Report:
-        """Return the report with the warnings and the final outcome from the job's stored status.
-
-        The trace may lack the outcome, because an aggregator that was told to stop does not know why.
-        """
+        """Add the status's warnings and outcome. An aggregator that was told to stop does not know why."""
         status = self._directory.read_status()
         report = structs.replace(report, remarks=[*report.remarks, *status.remarks])
         final_condition = next(

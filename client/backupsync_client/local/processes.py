@@ -53,10 +53,7 @@ def error_output(text: str) -> str:
 
 
 class ErrorShortener:
-    """Shortens the tracebacks of crashed processes where the messages of a job's events quote them.
-
-    Only the Exited event shows a traceback in full.
-    """
+    """Shortens the tracebacks that events quote. Only the Exited event shows one in full."""
 
     def __init__(self) -> None:
         self._outputs: list[str] = []
@@ -76,10 +73,7 @@ class ErrorShortener:
 
 
 def _first_of_chain(text: str, start: int) -> int:
-    """Return the offset in the log `text` of the first traceback in a chain of exceptions.
-
-    `start` is the offset of the chain's last traceback.
-    """
+    """Return the offset of the first traceback in the chain whose last one is at `start`."""
     while text[:start].rstrip().endswith(_CHAINED):
         earlier = text.rfind(_TRACEBACK, 0, start)
         if earlier < 0:
@@ -95,15 +89,13 @@ class ProcessConfig(NamedTuple):
     log: Path
     environment: dict[str, str] = {}
     role: str = ""
-    """The role that the process runs as, such as "ddp-worker", if it differs from its replica's; else
-    empty."""
+    """The role that the process runs as, such as "ddp-worker", if it differs from its replica's."""
     shown: bool = False
     """Whether the process's output is copied to the terminal, as DDP worker 0's is."""
     termination_log: Path | None = None
     """The file in which the process explains its exit. Without one, its log is searched."""
     switches_log: bool = False
-    """Whether the process's output must be able to move to another log file while it runs, as for a DDP
-    worker whose ranks restart in place."""
+    """Whether its output can move to another log, as for a DDP worker whose ranks restart in place."""
 
 
 ConfigBuilder = Callable[[ReplicaId, int], ProcessConfig]
@@ -130,16 +122,13 @@ class _Entry:
         self._stopped_checks = 0
 
     def check_state(self) -> None:
-        """Check, at most once a second, whether the child process is stopped (as by SIGSTOP).
-
-        A freeze is detected by counting consecutive checks, not by time, so that a pause of `backupsync run`
-        itself adds only one check.
-        """
+        """Check, at most once a second, whether the process is stopped, as by SIGSTOP."""
         if time.monotonic() - self._checked_at < _CHECK_SECONDS:
             return
         self._checked_at = time.monotonic()
         with suppress(OSError, IndexError):
             state = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
+            # Checks are counted, not seconds, so that a pause of `backupsync run` itself adds only one.
             self._stopped_checks = self._stopped_checks + 1 if state == b"T" else 0
 
     def view(self) -> Replica:
@@ -175,11 +164,7 @@ class ProcessTable:
         return self._spawn(replica, 0 if entry is None else entry.starts + 1)
 
     def stop(self, replica: ReplicaId, grace_seconds: float, *, interrupt: bool = False) -> None:
-        """Send SIGTERM, then SIGKILL after `grace_seconds`. The replica is removed once it has exited.
-
-        With `interrupt`, SIGINT goes first. It cannot replace SIGTERM, because a starting process ignores it.
-        With a grace period of 0, only SIGKILL is sent.
-        """
+        """Send SIGTERM, then SIGKILL after `grace_seconds`. The replica is removed once it has exited."""
         entry = self._entries.get(replica)
         if entry is None:
             return
@@ -193,6 +178,7 @@ class ProcessTable:
         if not grace_seconds:
             self._kill(entry)
             return
+        # SIGINT cannot replace SIGTERM, because a starting process ignores it.
         if interrupt:
             self._signal(entry, signal.SIGINT)
         self._signal(entry, signal.SIGTERM)
@@ -200,10 +186,7 @@ class ProcessTable:
         self._signal(entry, signal.SIGCONT)
 
     def switch_log(self, replica: ReplicaId, log: Path) -> None:
-        """Send the further output of a running replica to the file `log`.
-
-        This does nothing unless it was started with `switches_log`, or its output is shown on the terminal.
-        """
+        """Send a replica's further output to `log`, if it is shown or was started with `switches_log`."""
         entry = self._entries.get(replica)
         if entry is not None and entry.copier is not None and entry.log != log:
             entry.log = log
@@ -216,10 +199,7 @@ class ProcessTable:
                 del self._entries[entry.id]
 
     def tick(self) -> list[Replica]:
-        """Reap exited processes, and kill those whose grace period has ended.
-
-        Returns the replicas that have just exited without being asked to stop.
-        """
+        """Reap processes and kill the overdue ones. Return those that have just exited unasked."""
         exited = []
         for entry in list(self._entries.values()):
             if entry.process is None:

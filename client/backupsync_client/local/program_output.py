@@ -12,9 +12,9 @@ from backupsync.formatting import format_count
 from backupsync.runtime.output_records import OutputRecord
 
 MAX_CHARACTERS: Final = 4 << 20
-"""The most characters of the program's output that `backupsync run` shows per pass of its loop. The rest is
-only in the logs. A terminal that cannot keep up would otherwise fall further and further behind, and with it
-the handling of Ctrl-C and of crashed workers."""
+"""The most output that is shown per pass of the loop; the rest is only in the logs. A slow terminal would
+otherwise fall ever further behind, and with it the handling of Ctrl-C and of crashed workers.
+"""
 _DECODER: Final = msgspec.json.Decoder(OutputRecord)
 
 
@@ -27,10 +27,7 @@ class OutputReader:
         self._warning_hashes: set[int] = set()
 
     def read(self) -> tuple[OutputRecord, ...]:
-        """Return the program's output since the last call. Each distinct warning is returned only once.
-
-        Output beyond about `MAX_CHARACTERS` is replaced by a note that says how many lines were left out.
-        """
+        """Return the output since the last call, up to about `MAX_CHARACTERS`, and each warning once."""
         records = []
         characters = 0
         omitted_lines = 0

@@ -38,8 +38,7 @@ _IRRELEVANT = ("aggregator", "shard", "checkpoint", "runPolicy", "stragglers", "
 """Sections of `spec` that do not affect the trained weights, and so may differ in a `--replay`."""
 _RESIZED = ("workers", "backupWorkers", "choose")
 _SCHEDULING = ("droppedBatches", "maxRequeues", "abandonLate", "belowQuorum")
-"""Fields of `spec.aggregation` that only affect which mini-batches are used. The trace records that, so they
-may differ in a `--replay`."""
+"""These only affect which mini-batches are used. The trace records that, so they may differ."""
 _END = ("iterations", "examples", "epochs", "stopWhen")
 
 
@@ -57,9 +56,9 @@ class ReplayOrigin(Struct, frozen=True):
 
 
 def find_origin(trace: Path, history: History, checkpoints: Path) -> ReplayOrigin:
-    """Find the earliest checkpoint from which to replay a branch, or a trace that begins with a summary.
+    """Find the earliest checkpoint from which to replay a branch or a compacted trace.
 
-    The iterations before it are removed from `history`. Raises ReplayError if there is no such checkpoint.
+    The iterations before it are removed from `history`. Raises ReplayError if there is none.
     """
     first = history.iterations[0].iteration
     last = history.iterations[-1].iteration
@@ -104,10 +103,7 @@ def _source_checkpoint(header: Header, iteration: int) -> Path | None:
 
 
 def _digest_of(checkpoint: Path) -> str | None:
-    """Return the hash of the run's initial weights that a checkpoint records; None if it is unreadable.
-
-    The hash tells runs with the same name apart.
-    """
+    """Return a checkpoint's hash of the initial weights, which tells runs apart; None if unreadable."""
     try:
         document: dict[str, Any] = json.loads((checkpoint / DOCUMENT).read_bytes())
         return str(document["progress"]["initial_digest"])
@@ -116,18 +112,14 @@ def _digest_of(checkpoint: Path) -> str | None:
 
 
 def _has_all(history: History, iteration: int) -> bool:
-    """Whether a replay can start at `iteration`: no update from then on uses an earlier gradient.
-
-    In Async mode, an update can use a gradient that was computed for an earlier iteration.
-    """
+    """Whether no update from `iteration` on uses an earlier gradient, as it can in Async mode."""
     return all(line.iteration >= iteration for line in history.gradients if applied_in(line) >= iteration)
 
 
 def replay(job: BackupSyncJob, manifest: Path, trace: Path, checkpoints: Path) -> int:
-    """Recompute the run that `trace` records, print whether the weights match, and return the exit code.
+    """Recompute a traced run, print whether the weights match, and return the exit code.
 
-    The code is 1 if the replay fails or differs, and otherwise 0, also if an unfinished run left no weights
-    to compare with. `checkpoints` is the checkpoint directory of the traced run. Raises ReplayError.
+    That is 1 if the replay fails or differs, and 0 also if an unfinished run left no weights to compare with.
     """
     if job.spec.is_ddp:
         raise ReplayError(
@@ -175,10 +167,7 @@ def _refuse_if_computed_differently(trace: Path, history: History, ended: Ended 
 
 
 def _explain_divergence(trace: Path, ended: Ended | None) -> None:
-    """Raise ReplayError if a replay has diverged, and the workers' own optimizer state can explain that.
-
-    With `localState: Keep`, that state depends on events such as restarts, and the trace does not record it.
-    """
+    """Raise ReplayError if a replay has diverged, and the workers' own optimizer state can explain that."""
     if not ended or ended.reason != reasons.REPLAY_DIVERGED:
         return
     if cause := _state_untraced(trace, ended.iteration):
@@ -191,10 +180,7 @@ def _explain_divergence(trace: Path, ended: Ended | None) -> None:
 
 
 def _state_untraced(trace: Path, iteration: int) -> str | None:
-    """Describe the last event before `iteration` that made a worker's optimizer state irreproducible.
-
-    Such events are a dropped mini-batch, a restart or a resume. Returns None if the trace has none.
-    """
+    """Describe the last event before `iteration` that made a worker's optimizer state irreproducible."""
     if not iteration:
         return None
     cause = None
@@ -295,20 +281,14 @@ def _require_one_batch_size(trace: Path, history: History) -> None:
 
 
 def _with_traced_shards(job: BackupSyncJob, header: Header) -> BackupSyncJob:
-    """Return the job with `shards: Auto` replaced by the number of shards that the recorded run had.
-
-    That number depends on where the job ran.
-    """
+    """Replace `shards: Auto`, which depends on where the job ran, by the recorded run's number."""
     if job.spec.aggregation.shards != "Auto":
         return job
     return with_shards(job, stored_job(header.manifest).spec.aggregation.shard_replicas)
 
 
 def _require_same(job: BackupSyncJob, header: Header) -> None:
-    """Raise ReplayError if the manifest or the software versions differ from the traced run's.
-
-    Of the manifest, only the fields that affect the trained weights are compared.
-    """
+    """Raise ReplayError if the versions, or the fields that affect the weights, differ from the trace's."""
     current = _fields_affecting_weights(job.spec)
     recorded = _fields_affecting_weights(stored_job(header.manifest).spec)
     changed = [
@@ -325,11 +305,7 @@ def _require_same(job: BackupSyncJob, header: Header) -> None:
 
 
 def _fields_affecting_weights(given: JobSpec) -> dict[str, Any]:
-    """Return the fields of a spec that affect the trained weights, and so must match for a `--replay`.
-
-    The numbers of workers and the stop condition are left out. They come from the trace, because they may
-    have changed during the run.
-    """
+    """Return the fields that must match. The workers and the stop condition come from the trace."""
     spec = given.model_dump(mode="json", by_alias=True)
     relevant = {name: value for name, value in spec.items() if name not in _IRRELEVANT}
     del relevant["program"]["configMap"]
@@ -347,10 +323,7 @@ def _fields_affecting_weights(given: JobSpec) -> dict[str, Any]:
 
 
 def _require_complete(trace: Path, history: History, first: int) -> None:
-    """Raise ReplayError if the trace lacks an update or an accepted gradient from iteration `first` on.
-
-    `history` is the parsed content of the file `trace`, and must begin at that iteration.
-    """
+    """Raise ReplayError if the trace lacks an update or an accepted gradient from iteration `first` on."""
     applied = Counter(map(applied_in, _accepted(history)))
     for number, iteration in enumerate(history.iterations, first):
         if iteration.iteration != number or applied[number] != iteration.accepted:
@@ -365,26 +338,21 @@ def _accepted(history: History) -> list[Gradient]:
 
 
 def _is_balanced(gradient: Gradient) -> bool:
-    """Whether a traced gradient shows that its job adapted batch sizes to worker speed (`minBatchSize`).
-
-    A gradient whose size differs only because it makes up for a missing worker does not count.
-    """
+    """Whether a gradient's size comes from `minBatchSize`, rather than from a missing worker."""
     return bool(gradient.batch_size or (gradient.share and not gradient.batches))
 
 
 def _warm_start(
     job: BackupSyncJob, traced: BackupSyncJob, origin: ReplayOrigin | None
 ) -> dict[str, Any] | None:
-    """Return the `checkpoint.from` for a replay, or None if the recorded run had none.
-
-    A path in the current manifest is preferred to the recorded one, because the weights may have moved.
-    """
+    """Return the `checkpoint.from` for a replay, or None if the recorded run had none."""
     given = job.spec.checkpoint.from_
     recorded = traced.spec.checkpoint.from_
     if recorded is None:
         return None
     if recorded.continue_ and origin is not None:  # the source may be gone
         return {"path": str(origin.checkpoint), "continue": True}
+    # A path in the current manifest is preferred, because the weights may have moved.
     source = given if given is not None and given.path is not None else recorded
     return source.model_dump(mode="json", by_alias=True)
 

@@ -18,15 +18,11 @@ with suppress(ImportError):  # the command line also imports this module on Wind
 
 _CHUNK_BYTES: Final = 1 << 16
 _FINISH_SECONDS: Final = 2.0
-"""How long to wait for the rest of a script's output after it has exited. The wait is limited because a
-subprocess that has left the script's process group may keep the streams open forever."""
+"""The wait for a script's last output. A subprocess that left its group may keep the streams open."""
 
 
 class OutputCopier:
-    """Copies a script's stdout and stderr to its log file and, if `shown`, to those of this process.
-
-    The copying runs in a thread.
-    """
+    """Copies a script's output, in a thread, to its log and, if `shown`, to this process's streams."""
 
     def __init__(self, log: Path, *, shown: bool) -> None:
         self.log = log

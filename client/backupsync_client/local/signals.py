@@ -8,10 +8,7 @@ from typing import Self
 
 
 class SecondInterrupt(BaseException):
-    """Raised on a second Ctrl-C, to kill a local job instead of waiting for its checkpoint.
-
-    It is not an Exception, so that error handlers do not catch it.
-    """
+    """Raised on a second Ctrl-C. It is not an Exception, so that error handlers do not catch it."""
 
 
 class StopSignals:

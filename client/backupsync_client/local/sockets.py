@@ -14,8 +14,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.file_status import exists
 
 MAX_DIRECTORY_BYTES: Final = 70
-"""The longest path of a directory for Unix sockets, in bytes. A socket's path has at most 107 (unix(7)), and
-multiprocessing appends 33."""
+"""A socket's path has at most 107 bytes (unix(7)), and multiprocessing appends 33."""
 
 
 def directory_for_sockets() -> str:
@@ -35,10 +34,7 @@ def directory_for_sockets() -> str:
 
 
 def remove_on_close(path: Path | str) -> int:
-    """Return a file descriptor whose closing removes the directory `path`, even after a `kill -9`.
-
-    A background shell waits for the descriptor to be closed, and then deletes the directory.
-    """
+    """Return a file descriptor whose closing removes the directory `path`, even after a `kill -9`."""
     reader, writer = os.pipe()
     with suppress(OSError):  # no shell: the job's next run cleans up
         subprocess.run(  # noqa: S603 -- the path is an argument, not part of the script
@@ -56,11 +52,7 @@ def remove_on_close(path: Path | str) -> int:
 
 @contextmanager
 def runtime_directory(note: Path) -> Iterator[Path]:
-    """Yield a temporary directory for a local run's sockets, and remove it afterwards.
-
-    Its path is written to the file `note`. If a killed run has left a path there, that directory is removed
-    first.
-    """
+    """Yield a temporary directory for sockets, and record it in `note`, from which a leftover is removed."""
     if exists(note):
         shutil.rmtree(note.read_text(encoding="utf-8"), ignore_errors=True)
     path = Path(tempfile.mkdtemp(prefix="backupsync-", dir=directory_for_sockets()))  # mode 0700
@@ -85,11 +77,7 @@ def reserved_free_port() -> Iterator[int]:
 
 @contextmanager
 def reserved_port(port: int, *, any_other: bool) -> Iterator[int]:
-    """Reserve the aggregator's TCP `port` by binding a socket that never listens, and yield the port.
-
-    For 0, nothing is reserved. If the port is taken, a free one is used with `any_other`; otherwise the port
-    is yielded without a reservation.
-    """
+    """Reserve the aggregator's TCP `port` unless it is 0, or `any_other` if it is taken, and yield it."""
     candidates = [port] if port else []
     if port and any_other:
         candidates.append(0)  # the kernel then chooses a free port

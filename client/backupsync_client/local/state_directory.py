@@ -52,8 +52,7 @@ class RunSettings(Struct, frozen=True, kw_only=True):
 
     uid: str
     manifest_source: str
-    """The manifest or script and its options, as the user gave them, for the suggested command that resumes
-    the job."""
+    """The manifest or script and its options as given, for the suggested command that resumes the job."""
     program_directory: str
     checkpoint_directory: str
     endpoint_port: int = 0
@@ -67,19 +66,15 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """PYTHONHASHSEED of the job's processes; empty in state from older versions."""
     replay_trace: str | None = None
     virtual_processes: int = 0
-    """With `--virtual`, which simulates the workers, how many processes compute the gradients for all of
-    them; 0 for a normal run."""
+    """With `--virtual`, how many processes compute the gradients; 0 for a normal run."""
     home: str = ""
-    """The path of the job's state folder at its last start, by which a copy of the folder is recognized.
-    Empty in state from older versions."""
+    """The state folder at the last start, by which a copy is recognized; empty from older versions."""
     working_directory: str | UnsetType = UNSET
     """The directory in which the script of a DDP job last ran; otherwise unset."""
     standalone: bool = False
-    """Whether a DDP job runs with `--standalone`, so that its script sees all workers as one torchrun
-    node."""
+    """Whether a DDP job's script sees all workers as one torchrun node."""
     source_job: str | UnsetType = UNSET
-    """The job's `checkpoint.from.job`, which its stored manifest has as a path. Empty if it had none, and
-    unset in state from older versions."""
+    """`checkpoint.from.job`, which the stored manifest has as a path; unset from older versions."""
 
 
 def has_checkpoint(directory: str) -> bool:
@@ -102,10 +97,7 @@ def latest_checkpoint(directory: Path) -> int | None:
 
 
 def status_document(status: JobStatus) -> dict[str, Any]:
-    """Return a job's `status` as plain data for JSON, without the fields of roles that the job lacks.
-
-    For example, the fields about shards are omitted if they are empty.
-    """
+    """Return `status` as plain data for JSON, without the fields of roles that the job lacks."""
     document = flatten_aggregator(msgspec.to_builtins(status))
     for part in (document, document["progress"] or {}):
         for name in _OPTIONAL_FIELDS & part.keys():
@@ -157,11 +149,9 @@ class JobDirectory:
         self.trace_file = self.path / "trace.jsonl"
         self.report_file = self.path / "report.json"
         self.runtime_file = self.path / "runtime"
-        """A file that holds the path of the temporary directory with the job's sockets, while the job
-        runs."""
+        """Holds the path of the temporary directory with the job's sockets, while the job runs."""
         self.output_file = self.path / "output.jsonl"
-        """The file through which workers pass their program's output to `backupsync run`, which shows it. It
-        exists only while the job runs."""
+        """Workers pass their program's output to `backupsync run` through it, while the job runs."""
         self.logs = self.path / "logs"
         self.ports = self.path / "ports"
         self.checkpoints = self.path / "checkpoints"
@@ -239,10 +229,7 @@ class JobDirectory:
             raise BackupSyncError(f"{self.job_file} is corrupt: {where} {first['msg']}".strip()) from error
 
     def write_job(self, job: BackupSyncJob, *, exclude_unset: bool = False) -> None:
-        """Replace the stored manifest, job.json. A running job picks up the change.
-
-        With `exclude_unset`, fields that were not set explicitly are omitted.
-        """
+        """Replace the stored manifest, job.json. A running job picks up the change."""
         text = job.model_dump_json(by_alias=True, indent=2, exclude_unset=exclude_unset)
         write_atomically(self.job_file, text.encode() + b"\n")
 
@@ -259,14 +246,11 @@ class JobDirectory:
         return (stat.st_mtime_ns, stat.st_ino)
 
     def read_settings(self) -> RunSettings:
-        """Return the run's settings from run.json.
-
-        A default checkpoint path is changed to point into this folder, in case the folder was moved or
-        copied.
-        """
+        """Return the run's settings from run.json."""
         settings = self._decode(self.settings_file, RunSettings)
         default_parts = Path("jobs", self.name, "checkpoints").parts
         is_default_path = Path(settings.checkpoint_directory).parts[-len(default_parts) :] == default_parts
+        # The folder may have been moved or copied.
         if is_default_path and not is_store_url(settings.checkpoint_directory):
             return msgspec.structs.replace(settings, checkpoint_directory=str(self.checkpoints))
         return settings
@@ -276,10 +260,7 @@ class JobDirectory:
         write_atomically(self.settings_file, msgspec.json.format(msgspec.json.encode(settings)) + b"\n")
 
     def original(self) -> Path | None:
-        """If this state folder is a copy, return the folder that it was copied from.
-
-        Returns None if it is no copy, or if that folder no longer holds the same run.
-        """
+        """Return the folder that this one is a copy of, if that still holds the same run."""
         settings = self.read_settings()
         home = Path(settings.home or self.path)
         with suppress(OSError, BackupSyncError):
@@ -295,10 +276,7 @@ class JobDirectory:
             return msgspec.convert(upgrade_status(stored), JobStatus, str_keys=True)
 
     def write_status(self, status: JobStatus, *, durable: bool = True) -> None:
-        """Save the job's status to status.json, with fsync if `durable`.
-
-        A reconcile must save its status before it starts or stops any process.
-        """
+        """Save the status, which a reconcile must do before it starts or stops any process."""
         write_atomically(self.status_file, msgspec.json.encode(status_document(status)), durable=durable)
 
     def write_explanation(self, lines: tuple[str, ...]) -> None:
@@ -320,40 +298,27 @@ class JobDirectory:
         return self._decode(self.verdicts_file, tuple[WorkerHealth, ...])
 
     def worker_log(self, rank: int, attempt: int, start: int) -> Path:
-        """Return the path of a worker's log file.
-
-        `attempt` is its generation, which starts at 1 and rises with each replacement. `start` counts its
-        restarts within that generation, from 0.
-        """
+        """Return the log file of a worker; `start` counts its restarts in place, from 0."""
         return self.logs / f"worker-{rank}-{attempt}-{start}.log"
 
     def last_line(self, rank: int, attempt: int) -> str:
-        """Return the last line that a worker logged before any in-place restart; "" if there is none.
-
-        `attempt` is the worker's generation, which starts at 1 and rises with each replacement.
-        """
+        """Return the last line that a worker logged before any restart in place; "" if there is none."""
         return tail(self.worker_log(rank, attempt, 0), 1, 1024)
 
     def aggregator_log(self, epoch: int) -> Path:
-        """Return the log file of the job's aggregator number `epoch`.
-
-        They count from 1, one for each start.
-        """
+        """Return the log file of an aggregator."""
         return self.logs / f"aggregator-{epoch}.log"
 
     def shard_log(self, index: int, attempt: int) -> Path:
-        """Return the log file of a parameter server shard. `attempt` counts the shard's starts from 1."""
+        """Return the log file of a shard."""
         return self.logs / f"shard-{index}-{attempt}.log"
 
     def http_file(self, epoch: int) -> Path:
-        """Return the file to which an aggregator writes its HTTP port. `epoch` counts its starts from 1."""
+        """Return the file to which an aggregator writes its HTTP port."""
         return self.ports / f"aggregator-{epoch}.json"
 
     def metrics_file(self, rank: int, attempt: int) -> Path:
-        """Return the file to which a worker writes the port of its /metrics endpoint.
-
-        `attempt` is the worker's generation, which starts at 1 and rises with each replacement.
-        """
+        """Return the file to which a worker writes the port of its /metrics endpoint."""
         return self.ports / f"worker-{rank}-{attempt}.json"
 
     def _read(self, path: Path) -> bytes:

@@ -18,11 +18,7 @@ TRIAL_UPDATES: Final = 100
 
 
 def run_trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOptions) -> Iterator[Line]:
-    """Run a job for up to `TRIAL_UPDATES` updates, to measure it, and return the lines of its trace.
-
-    Its state is kept in the directory `scratch`. The job is stopped early instead of shortened, so that its
-    learning rate schedule stays the same.
-    """
+    """Run a job in `scratch` for up to `TRIAL_UPDATES` updates, and return the lines of its trace."""
     job = resolve_warm_start(
         without_continuing(job), JobDirectory(state_root(None), job.metadata.name), scratch
     )
@@ -34,6 +30,7 @@ def run_trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOpt
     spec |= {"stragglers": {}, "trace": {"limitMebibytes": 1024}, "runPolicy": {"backoffLimit": 0}}
     directory = JobDirectory(scratch, job.metadata.name)
 
+    # The job is stopped instead of shortened, so that its learning rate schedule stays the same.
     class Stopping(NullObserver):
         def show(self, snapshot: Snapshot) -> None:
             has_enough = snapshot.aggregator and snapshot.aggregator.iteration >= TRIAL_UPDATES

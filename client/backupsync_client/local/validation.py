@@ -16,15 +16,11 @@ from backupsync_client.local.job_kinds import kind_of
 _FILES_IN_ENGINE: Final = 2
 """The file descriptors that `backupsync run` keeps open per worker: the pipes to its process."""
 _FILES_WITH_SHARED_MEMORY: Final = 3
-"""The file descriptors that the aggregator keeps open per worker when they share memory: the connection, the
-memory and its mapping. The aggregator inherits this process's hard limit."""
+"""The aggregator's per worker: the connection, the memory and its mapping. It inherits the hard limit."""
 
 
 def require_training_packages() -> None:
-    """Raise an error unless this is Linux, and torch and the other training packages are installed.
-
-    Otherwise every process of a local job would crash after it has started.
-    """
+    """Raise unless this is Linux with the training packages, without which every process would crash."""
     require_linux()
     for name in ("torch", "numpy", "zmq", "safetensors"):
         if find_spec(name) is None:
@@ -32,10 +28,7 @@ def require_training_packages() -> None:
 
 
 def require_capacity(spec: JobSpec, processes: int = 0) -> None:
-    """Raise TooFewFiles if the limit on open files is too low for a local job's workers.
-
-    `processes` is the number of processes that the workers share under `--virtual`, or 0 for one per worker.
-    """
+    """Raise TooFewFiles if the limit on open files is too low for the workers, or virtual `processes`."""
     files_per_worker = _FILES_WITH_SHARED_MEMORY if spec.may_share_memory else _FILES_IN_ENGINE
     require_open_files(
         processes or spec.aggregation.total,
@@ -50,10 +43,7 @@ def changes(before: BackupSyncJob, after: BackupSyncJob) -> str:
 
 
 def validate_update(before: BackupSyncJob, after: BackupSyncJob, *, is_suspended: bool) -> BackupSyncJob:
-    """Return the edited manifest `after` if a running job can apply all its changes from `before`.
-
-    `is_suspended` says whether the job has that phase. Raises BackupSyncError if it cannot.
-    """
+    """Return `after` if a running job can apply its changes, or else raise BackupSyncError."""
     old = _spec_of(before)
     new = _spec_of(after)
     for spec in (old, new):
@@ -79,10 +69,7 @@ def _spec_of(job: BackupSyncJob) -> dict[str, Any]:
 
 
 def differences(path: str, before: object, after: object) -> Iterator[tuple[str, object, object]]:
-    """Yield (dotted path, old value, new value) for every field that differs between two nested dicts.
-
-    `path` is the prefix of the paths, such as "spec". A missing field counts as None.
-    """
+    """Yield the dotted path below `path` and both values of each difference. Missing counts as None."""
     if isinstance(before, dict) and isinstance(after, dict):
         for key in sorted(before.keys() | after.keys()):
             yield from differences(f"{path}.{key}", before.get(key), after.get(key))
@@ -95,10 +82,7 @@ def _describe_changes(before: object, after: object) -> str:
 
 
 def torch_problems(job: BackupSyncJob) -> list[Problem]:
-    """Return the problems with the manifest's optimizer and schedule.
-
-    There are none if torch is not installed, or if the script runs its own optimizer.
-    """
+    """Return the problems with the manifest's optimizer and schedule; none if torch is not installed."""
     if (checks := _training_checks(job)) is None:
         return []
     problems = checks.validate_training(job.spec.training, job.spec.aggregation.outer_optimizer)
@@ -122,10 +106,7 @@ def _training_checks(job: BackupSyncJob) -> ModuleType | None:
 
 
 def torch_problems_in_fork(job: BackupSyncJob) -> list[Problem]:
-    """Validate the manifest's optimizer and schedule in a subprocess, so that torch is not imported here.
-
-    If the subprocess crashes, no problem is reported, because the aggregator validates them again.
-    """
+    """Like `torch_problems`, without importing torch here. After a crash, the aggregator validates."""
     if job.spec.is_ddp:
         return []
     return call_in_fork("preflight", torch_problems, job) or []

@@ -14,10 +14,7 @@ from backupsync.spec import BackupSyncJob, JobSpec
 
 
 def virtual_profile(path: Path, spec: JobSpec) -> dict[str, Any]:
-    """Load and check the file of step times for `--virtual`, which trains on a simulated clock.
-
-    Raises BackupSyncError if it is invalid, or if this kind of job cannot be simulated.
-    """
+    """Load and check the step times for `--virtual`. Raises BackupSyncError."""
     if spec.is_ddp:
         raise BackupSyncError(
             f"--virtual {path}: cannot be used in a DDP job, where the script runs in real "
@@ -29,10 +26,7 @@ def virtual_profile(path: Path, spec: JobSpec) -> dict[str, Any]:
 
 
 def require_times(profile: Profile, source: str, spec: JobSpec) -> None:
-    """Raise BackupSyncError unless the profile of `--virtual` gives a step time for every simulated worker.
-
-    It also raises if the profile has a rule that kills a worker. `source` names the profile in messages.
-    """
+    """Raise BackupSyncError unless the profile has a step time for every worker, and kills none."""
     if profile.recorded is None and profile.step_seconds is None:
         raise BackupSyncError(
             f"{source}: stepSeconds: is missing, but --virtual needs it; set it to the step time of a "
@@ -53,11 +47,7 @@ def require_times(profile: Profile, source: str, spec: JobSpec) -> None:
 
 
 def processes_for(spec: JobSpec, requested: int | None) -> int:
-    """Return how many real processes compute the gradients of the workers that `--virtual` simulates.
-
-    Unless a number is `requested`, there are enough to fill the cores, or one per worker if workers keep
-    state between mini-batches. There are never more processes than workers.
-    """
+    """Return how many real processes compute the gradients of the simulated workers."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else (os.cpu_count() or 1)
     threads = spec.training.threads or 1
     default = spec.aggregation.total if workers_keep_state(spec) else max(1, cores // threads)
@@ -70,10 +60,7 @@ def workers_keep_state(spec: JobSpec) -> bool:
 
 
 def with_process_count(job: BackupSyncJob, processes: int) -> BackupSyncJob:
-    """Return the job resized to `processes` workers and no backups: the processes that `--virtual` runs.
-
-    For 0, which means a run in real time, the job is returned unchanged.
-    """
+    """Resize the job to the `processes` that `--virtual` runs; for 0, return it unchanged."""
     if not processes:
         return job
     size = job.spec.aggregation

@@ -21,10 +21,9 @@ _FIELD: Final = "spec.checkpoint.from"
 
 
 def resolve_warm_start(job: BackupSyncJob, directory: JobDirectory, *emptied: Path) -> BackupSyncJob:
-    """Return `job` with the source of its starting weights, if it has one, as an absolute path or a URL.
+    """Return `job` with the source of its starting weights, if any, as an absolute path or a URL.
 
-    That source is `checkpoint.from` or `training.initFrom`. Raises BackupSyncError if it is missing or
-    unusable, or is inside `emptied`, the directories that the new job may clear.
+    Raises BackupSyncError if that is unusable, or is inside the directories that may be `emptied`.
     """
     source = job.spec.checkpoint.from_
     weights = job.spec.training.init_from
@@ -66,14 +65,11 @@ def with_warm_start(
 def check_same_warm_start(
     job: BackupSyncJob, stopped: JobSpec, directory: JobDirectory, *, has_checkpoints: bool
 ) -> None:
-    """Raise BackupSyncError if `job` names other starting weights than the `stopped` run that it resumes.
-
-    A resumed job keeps those of its first run, so the new ones would be ignored. Once it has checkpoints,
-    it no longer needs them: they may then be left out of the manifest, or have been deleted.
-    """
+    """Raise BackupSyncError if `job` names other starting weights, which a resume would ignore."""
     earlier_field, earlier = _source_of(stopped)
     field, value = _source_of(job.spec)
     _check_same_checkpoint(job.spec, stopped, directory.name)
+    # The weights are no longer needed, so they may be left out of the manifest, or have been deleted.
     if has_checkpoints and (value is None or _names_same_source(job.spec, earlier, directory)):
         return
     try:

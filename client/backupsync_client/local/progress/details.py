@@ -24,10 +24,7 @@ from backupsync_client.local.state_directory import JobDirectory
 
 
 def details_of(snapshot: Snapshot, verdicts: tuple[WorkerHealth, ...] = ()) -> JobDetails:
-    """Convert a local job's snapshot to `JobDetails`, which status views show for local and cluster jobs.
-
-    `verdicts` are straggler detection's findings about each worker.
-    """
+    """Convert a local job's snapshot to the details that the status views show."""
     local = LocalRun(phase=phase_of(snapshot), aggregator=snapshot.aggregator, waiting_for=snapshot.starting)
     return JobDetails(
         job=_as_job(snapshot.job, snapshot.status, verdicts),
@@ -44,12 +41,7 @@ def stored_details(
     manifest: str,
     verdicts: tuple[WorkerHealth, ...] = (),
 ) -> JobDetails:
-    """Build the `JobDetails` for `status` and `explain` from a local job's saved manifest and status.
-
-    `pid` is that of its `backupsync run` process, or None. An active job without one is shown as interrupted,
-    with a hint to resume with `backupsync run <manifest>`. `verdicts` are straggler detection's findings
-    about each worker.
-    """
+    """Build the details of a saved job. An active one without a `pid` is shown as interrupted."""
     aggregator = status.progress.for_display() if status.progress else None
     details = details_of(Snapshot(job=job, status=status, replicas=(), aggregator=aggregator), verdicts)
     if pid is not None or not status.active:
@@ -63,11 +55,7 @@ def stored_details(
 
 
 def read_details(directory: JobDirectory, events: Iterable[Event], flags: str = "") -> JobDetails:
-    """Return what `status` and `explain` show for the local job whose state is in `directory`.
-
-    That includes its `events` and what its latest reconcile decided. `flags` are the command-line options
-    that the commands suggested to the user need to find the job.
-    """
+    """Return what `status` and `explain` show for the local job whose state is in `directory`."""
     details = stored_details(
         directory.read_job(),
         directory.read_status(),

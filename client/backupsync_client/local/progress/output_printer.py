@@ -9,8 +9,7 @@ from typing import Final
 from backupsync.runtime.output_records import OutputRecord
 
 QUIET_SECONDS: Final = 10.0
-"""How long the user's program must print nothing before the job's own progress may interrupt the program's
-progress bar."""
+"""How long the program must be silent before the job's progress may interrupt its progress bar."""
 
 
 class OutputPrinter:

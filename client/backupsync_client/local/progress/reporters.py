@@ -35,15 +35,11 @@ from backupsync_client.local.state_directory import JobDirectory
 
 _ANNOUNCED_PHASES = frozenset({"Stopping", "Suspended"})
 _ROUTINE = frozenset({"Started", "Exited", reasons.COMPLETED})
-"""The reasons of Normal events that the progress display omits, and only `backupsync events` lists. Completed
-is among them because the final summary says the same."""
+"""The Normal events that only `backupsync events` lists. The final summary says what Completed does."""
 _STARTING_SECONDS = 15.0
-"""The time between two plain progress lines while a job is starting. A start takes about this long on a
-laptop."""
+"""The time between plain progress lines during a start, which takes about this long on a laptop."""
 _REPEAT_SECONDS = 60.0
-"""If a warning ends with the same text as one that was printed within this many seconds, the progress display
-writes "as above" for that text. An older one may have scrolled out of view, so the new one is then printed in
-full."""
+"""An older warning may have scrolled out of view, so a new one does not refer to it with "as above"."""
 _OTHER_LINES = 12
 """Terminal lines that the live progress view reserves for everything but its table of workers."""
 
@@ -72,10 +68,7 @@ class _CauseDeduplicator:
         self._last_whole_by_reason: dict[str, Event] = {}
 
     def shorten(self, event: Event) -> Event:
-        """Return the event, with "as above" in place of an ending that repeats a recent warning's.
-
-        Only warnings with the same reason are compared.
-        """
+        """Put "as above" in place of an ending that repeats a recent warning with the same reason."""
         if event.kind != "Warning":
             return event
         earlier = self._last_whole_by_reason.get(event.reason)
@@ -103,10 +96,7 @@ class _Reporter(Display):
         return OutputPrinter()
 
     def show(self, snapshot: Snapshot) -> None:
-        """Show the program's new output and the job's latest state.
-
-        The state is left out while the program is in the middle of a line, unless the job is stopping.
-        """
+        """Show the new output, and the job's state unless the program is in the middle of a line."""
         self._output.write(snapshot.output)
         if self._output.is_drawing and not snapshot.stopping:
             return
@@ -137,10 +127,7 @@ class LiveProgress(LiveDisplay, _Reporter):
             self._start_drawing()
 
     def add_event(self, line: str, *, warning: bool) -> None:
-        """Show an event.
-
-        A warning is printed permanently, so the program's unfinished line is ended first.
-        """
+        """Show an event. A warning is permanent, so the program's unfinished line is ended first."""
         if warning:
             self._output.end_line()
         super().add_event(line, warning=warning)
@@ -171,10 +158,7 @@ class PlainProgress(PlainDisplay, _Reporter):
 
 
 class DdpProgress(PlainProgress):
-    """Prints a DDP job's progress as plain lines, since worker 0 writes to the same terminal.
-
-    A script often draws its own progress bar, so lines appear mainly while it is quiet.
-    """
+    """Prints a DDP job's progress as plain lines, mainly while the script on the same terminal is quiet."""
 
     def __init__(self, directory: JobDirectory, stream: IO[str] | None = None) -> None:
         super().__init__(stream)

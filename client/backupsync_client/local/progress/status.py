@@ -29,11 +29,7 @@ def startup_message(
     seconds: float,
     last_line: Callable[[int, int], str],
 ) -> str:
-    """Say what a starting job is waiting for, or return "" if it is not waiting.
-
-    `seconds` is how long it has waited. If workers have not joined, the text quotes the last output of one of
-    them, which `last_line` returns for a rank and its attempt (the worker's generation).
-    """
+    """Say what a starting job has waited `seconds` for, or "". `last_line` takes a rank and attempt."""
     if not status.active or (aggregator is not None and aggregator.phase != "Joining"):
         return ""
     since = f"for {clock(seconds)}"
@@ -64,19 +60,12 @@ def startup_message(
 
 
 def render(snapshot: Snapshot, rows: int = MAX_ROWS, width: int | None = None) -> RenderableType:
-    """Render a local job's progress, with up to about `rows` lines of workers and parameter server shards.
-
-    `width` is in characters, and defaults to the terminal's.
-    """
+    """Render a job's progress, with up to about `rows` lines of workers and shards."""
     return render_progress(details_of(snapshot), rows, width)
 
 
 def render_live(snapshot: Snapshot, rows: int) -> RenderableType:
-    """Render the live view of `backupsync run`, with up to about `rows` lines of workers and server shards.
-
-    It shows none of the status's conditions, except a warning while the remaining workers compute the
-    mini-batches of missing ones.
-    """
+    """Render the live view of `backupsync run`. The only condition that it shows is Redistributed."""
     missing = [
         Text(condition.message, "yellow")
         for condition in snapshot.status.conditions
@@ -88,11 +77,7 @@ def render_live(snapshot: Snapshot, rows: int) -> RenderableType:
 def render_status(
     job: BackupSyncJob, status: JobStatus, pid: int | None, manifest: str = "MANIFEST"
 ) -> RenderableType:
-    """Render a local job for `backupsync status`.
-
-    `pid` is that of its `backupsync run` process, or None if there is none. `manifest` goes into the
-    suggested command that resumes an interrupted job.
-    """
+    """Render a job for `backupsync status`; `pid` is that of its `backupsync run` process, if any."""
     details = stored_details(job, status, pid, manifest)
     where = "no `backupsync run` process is running this job"
     if pid is not None:

@@ -49,8 +49,7 @@ class RunSummary(Struct, frozen=True, kw_only=True):
     go_on: str
     """Tells the user how to resume a job that was stopped."""
     place: str = "--local"
-    """The command-line options with which suggested commands find the job: `--local`, and maybe
-    `--state-dir`."""
+    """The options with which suggested commands find the job: `--local`, and maybe `--state-dir`."""
 
 
 def render_summary(summary: RunSummary) -> RenderableType:
@@ -141,11 +140,7 @@ def _headline(summary: RunSummary) -> Text:
 
 
 def _resume_point(summary: RunSummary, iterations: int) -> Text:
-    """Return a warning if a stopped job's last checkpoint is older than the `iterations` that it completed.
-
-    It says where the job will resume, and why. The text is empty if nothing is lost, or if the script saves
-    its own checkpoints.
-    """
+    """Return a warning if a stopped job's last checkpoint is older than its completed `iterations`."""
     progress = summary.status.progress
     if summary.job.spec.is_ddp:
         return Text()
@@ -242,10 +237,7 @@ def _worker_cells(worker: WorkerReport, *, refused: bool, skipped: bool) -> dict
 
 
 def _idle_workers(report: Report, total: int) -> Iterator[Text]:
-    """Yield a line that names the workers that never sent a gradient, such as one that was still starting.
-
-    `total` is the job's number of workers, including backup workers.
-    """
+    """Yield a line that names those of the `total` workers that never sent a gradient."""
     if idle := set(range(total)) - {worker.rank for worker in report.workers}:
         who = name_workers(idle)
         yield Text(f"{who} sent no gradient before the run ended", style="dim")
@@ -266,10 +258,7 @@ def _missing_workers(report: Report) -> Iterator[Text]:
 
 
 def _data_shards(report: Report) -> Iterator[Text]:
-    """Yield a summary line if the shards of a streamed dataset were handed from one worker to another.
-
-    It counts the handovers, and gives the smallest and the largest shard's fraction of the examples.
-    """
+    """Yield a line on a stream's data shards, if any was handed over."""
     if not (shards := report.data_shards) or not shards.handovers:
         return
     inexact = f" ({count(shards.inexact_handovers)} inexact)" if shards.inexact_handovers else ""
@@ -282,11 +271,7 @@ def _data_shards(report: Report) -> Iterator[Text]:
 
 
 def _crashes(status: JobStatus, *, has_remedy: bool) -> Iterator[Text]:
-    """Yield a line that counts the crashes of all of the job's processes, if there were any.
-
-    It includes crashes before the first update, and those of workers that were removed since. It points to
-    `backupsync events`, unless `has_remedy` says that the summary's suggested fix already does.
-    """
+    """Yield a line that counts all crashes, also before the first update and of removed workers."""
     counts = []
     if crashes := {worker.rank: worker.crashes_total for worker in status.ranks if worker.crashes_total}:
         counts.append(f"{format_count(sum(crashes.values()), 'crash')} of {name_workers(crashes)}")
@@ -304,10 +289,7 @@ def _labelled(name: str, message: str, style: str = "") -> Text:
 
 
 def _cluster_memory(summary: RunSummary) -> list[Text]:
-    """Return a line that advises how much memory to request for the job's pods on a cluster.
-
-    There is none if the model is tiny, or if the manifest already requests enough.
-    """
+    """Return advice on the memory to request on a cluster, unless the manifest requests enough."""
     needs = summary.status.memory_needs
     if needs is None or needs.is_tiny:
         return []
