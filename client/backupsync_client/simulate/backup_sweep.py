@@ -27,17 +27,13 @@ class SweepPoint(Struct, frozen=True, kw_only=True, rename="camel"):
     iteration_seconds: float
     """The mean time per iteration with this number of backup workers."""
     iterations_gain: float
-    """The iterations per second, relative to no backup workers. That is the speedup if gradients have no
-    noise, so that dropping some costs nothing."""
+    """The iterations per second relative to no backups, which is the speedup if gradients have no noise."""
     equal_gain: float
-    """The speedup to a given model quality, relative to no backup workers, if the gradient noise scale in
-    mini-batches equals the number of machines."""
+    """The speedup to a given quality, if the noise scale in mini-batches is the number of machines."""
     fourfold_gain: float
-    """The speedup to a given model quality, relative to no backup workers, if the gradient noise scale in
-    mini-batches is four times the number of machines."""
+    """The same if it is four times that."""
     gradients_gain: float
-    """The accepted gradients per second, relative to no backup workers. That is the speedup if gradients are
-    very noisy, so that each one counts in full."""
+    """The accepted gradients per second likewise, which is the speedup if gradients are very noisy."""
 
 
 class Sweep(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -55,11 +51,7 @@ class Sweep(Struct, frozen=True, kw_only=True, rename="camel"):
 def sweep_backups(
     setting: Setting, shape: JobShape, most: int, progress: ProgressCallback = ignore_progress
 ) -> Sweep:
-    """Simulate a scenario's jobs with 0 to `most` of their machines as backup workers.
-
-    `setting` gives the jobs' step times, and `shape` their number of machines and iterations. At least one
-    machine is not a backup worker, and no worker is replaced.
-    """
+    """Simulate a scenario's jobs with 0 to `most` of their machines as backups, and no replacements."""
     machines = shape.workers
     results: list[SweepPoint] = []
     for b, seconds in enumerate(_seconds(setting, shape, min(most, machines - 1), progress)):
@@ -80,19 +72,12 @@ def sweep_backups(
 
 
 def gain(faster: float, required: int, machines: int, noise_scale: float) -> float:
-    """Return the speedup to a given model quality from averaging only `required` of `machines` gradients.
-
-    It is relative to waiting for all of them. `faster` is the speedup of each iteration, and `noise_scale`
-    the gradient noise scale in mini-batches.
-    """
+    """Return the speedup to a given quality if iterations are `faster` with only `required` gradients."""
     return faster * adascale_gain(required, machines, noise_scale)
 
 
 def _seconds(setting: Setting, shape: JobShape, most: int, progress: ProgressCallback) -> list[float]:
-    """Return the mean seconds per iteration with 0 to `most` backup workers, indexed by their number.
-
-    All are simulated on the same step times, from `setting`, and with the `shape.workers` machines in total.
-    """
+    """Return the mean seconds per iteration with 0 to `most` backups, all on the same step times."""
     step_times = setting.step_times(shape.workers)
     rows = [JobRow(job, b, shape.workers - b) for b in range(most + 1) for job in range(len(step_times))]
     simulator = JobSimulator(shape, step_times, rows)

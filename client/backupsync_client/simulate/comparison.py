@@ -23,11 +23,9 @@ from backupsync_client.simulate.step_times import Floats, ProcessId, StepTimes
 from backupsync_client.simulate.straggler_rules import NEVER, BreakEvenDetector, Decision, JobState, Rule
 
 TUNING_SEEDS: Final = range(1000)
-"""The random seeds for tuning the straggler rules' thresholds in the simulator. Reported results use other
-seeds."""
+"""The seeds for tuning the rules' thresholds. Reported results use other seeds."""
 FIRST_SEED: Final = 1000
-"""The first random seed of the simulated jobs on which straggler rules are evaluated. Lower seeds are
-reserved for tuning."""
+"""The first seed on which rules are evaluated."""
 ALL = "all"
 """The scenario name under which a rule's totals over all scenarios are reported."""
 
@@ -37,29 +35,20 @@ class Setting(Struct, frozen=True, kw_only=True):
 
     name: str
     profiles: tuple[Profile, ...]
-    """For each simulated job, the description of its workers' step times: their noise, slowdowns and
-    crashes."""
+    """The profile of each job's step times."""
     step_seconds: float = 2.0
     """The time of a step on a healthy worker, for a job whose entry in `profiles` does not set one."""
     heals_by_restart: bool = False
     lost_scrapes: float = 0.0
-    """The fraction of measurement windows whose metrics no straggler rule gets to see, as if Prometheus had
-    failed to scrape them."""
+    """The fraction of windows whose metrics no rule sees, as if Prometheus had failed to scrape them."""
     episodes: tuple[tuple[Episode, ...], ...] = ()
-    """For each job, the temporary slowdowns of its machines, in addition to those in its entry in `profiles`.
-    Empty if there are none."""
+    """Each job's episodes, in addition to its profile's slowdowns; empty if there are none."""
     restarts_all: bool = False
-    """Whether replacing a worker stops the whole job, as in DDP mode. Otherwise the job trains on while the
-    new pod starts beside the old one."""
+    """Whether replacing a worker stops the whole job, as in DDP mode."""
     straggler_factor: float = STRAGGLER_FACTOR
-    """The permanent slowdown factor from which a worker counts as a true straggler. Restarting or replacing a
-    faster one is a false positive."""
 
     def step_times(self, workers: int, *, healthy: bool = False) -> list[StepTimes]:
-        """Return for each simulated job a generator of the step times of its `workers` workers.
-
-        With `healthy`, they are the times that the job would have on healthy machines.
-        """
+        """Return each job's step times; with `healthy`, those that it would have on healthy machines."""
         return [
             StepTimes(profile, workers, self.step_seconds, self.heals_by_restart, healthy=healthy)
             for profile in self.profiles
@@ -69,11 +58,7 @@ class Setting(Struct, frozen=True, kw_only=True):
 def simulate(
     setting: Setting, rules: Sequence[Rule], shape: JobShape, tell: ProgressCallback = ignore_progress
 ) -> list[Score]:
-    """Simulate a scenario's jobs under each straggler rule, and return the rules' scores in order.
-
-    Time saved is relative to never replacing a worker. `shape` is the jobs' size and timing, and `tell` is
-    called with the fraction of the work that is done.
-    """
+    """Simulate a scenario's jobs under each rule, and return the rules' scores in order."""
     all_rules = [*rules] if NEVER in rules else [NEVER, *rules]
     simulation = Simulation(setting, all_rules, shape)
     for _ in simulation.run(tell):
@@ -97,8 +82,7 @@ class Simulation:
             JobRow(job, rule, episodes=episodes[job]) for rule in range(len(rules)) for job in range(jobs)
         ]
         self.detectors = [rules[row.rule].begin() for row in rows]
-        """The straggler rule's instance for each pair of job and rule, indexed by that pair's row in the
-        simulator's arrays. The baseline jobs on healthy machines have none."""
+        """The rule's instance for each row. The baseline jobs on healthy machines have none."""
         factor = setting.straggler_factor
         self._score_keepers = [
             ScoreKeeper(row.job, step_times[row.job].onsets(factor), factor) for row in rows
@@ -108,10 +92,7 @@ class Simulation:
         self.world = JobSimulator(shape, step_times, rows)
 
     def run(self, progress: ProgressCallback = ignore_progress) -> Iterator[None]:
-        """Run all simulated jobs to the end under their straggler rules, and yield after every iteration.
-
-        `progress` is called with the fraction of the work that is done.
-        """
+        """Run all jobs to the end under their rules, and yield after every iteration."""
         for closed in self.world.iterations(progress):
             windows = dict(closed)
             if windows or self.world.ends_block:
@@ -145,10 +126,7 @@ class Simulation:
         self._apply(row, decision, state.slowdown)
 
     def _is_lost(self, row: int, window: int) -> bool:
-        """Whether the metrics of a job's measurement window are hidden from its rule, as by failed scrapes.
-
-        That covers the scrapes during the window and at its end. All rules miss the same windows.
-        """
+        """Whether the scrapes during a window and at its end fail. All rules miss the same windows."""
         seed = self._setting.profiles[self.world.rows[row].job].seed
         share = self._setting.lost_scrapes
         return share > 0 and distributions.uniform(seed, "lost", window) < share
@@ -213,20 +191,16 @@ class RuleResult(Struct, frozen=True, kw_only=True, rename="camel"):
     steps: int
     """The number of restarts and replacements of workers that the rule ordered, over all jobs."""
     false_steps: int
-    """The number of false positives: restarts and replacements of workers that had no permanent slowdown, or
-    one below the scenario's threshold for a straggler."""
+    """The number of false positives."""
     futile_steps: int
     """The number of replacements of permanently slow workers after which that rank was no faster."""
     false_per_10000: float
     stragglers: int
     found: int
     found_share: float | None
-    """The fraction of the permanently slow workers that the straggler rule has detected; None if there are
-    none."""
+    """The fraction of the true stragglers that were detected; None if there are none."""
     delay_windows_median: float | None
-    """The median number of measurement windows (the periods over which step times are compared) from when a
-    worker became slow until the rule detected it, counting the window in which it became slow. None if no
-    straggler was detected."""
+    """The median of `Detection.windows`; None if no straggler was detected."""
     delay_windows_max: int | None
     delay_iterations_median: float | None
     iteration_seconds: float
@@ -248,14 +222,12 @@ class Comparison(Struct, frozen=True, kw_only=True, rename="camel"):
     """The number of training iterations in each simulated job."""
     step_seconds: float
     jobs: int
-    """The number of jobs that were simulated for each scenario and straggler rule; the largest, if the
-    scenarios differ."""
+    """The number of jobs for each scenario and rule; the largest, if the scenarios differ."""
     first_seed: int
     window_iterations: int
     window_seconds: float
     lost_scrapes: float
-    """The fraction of measurement windows whose metrics no straggler rule got to see, as if Prometheus had
-    failed to scrape them."""
+    """The fraction of windows whose metrics no rule saw."""
     worker_hours: float
     """The simulated training hours of all workers, summed over all jobs, scenarios and straggler rules."""
     rules: dict[str, str]
@@ -281,11 +253,7 @@ def compare(
     first_seed: int,
     tell: ProgressCallback = ignore_progress,
 ) -> Comparison:
-    """Simulate every scenario in `asked` under every straggler rule. The result is deterministic.
-
-    `shape` is the jobs' size and timing. `first_seed`, the first of the jobs' random seeds, is only recorded
-    in the result. `tell` is called with the fraction of the work that is done.
-    """
+    """Simulate every scenario under every rule, deterministically. `first_seed` is only recorded."""
     scores = []
     for done, named in enumerate(asked):
         scores += simulate(named.setting, rules, shape, partial_progress(tell, done, len(asked)))

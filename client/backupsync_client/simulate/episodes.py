@@ -14,10 +14,7 @@ from backupsync_client.simulate.step_times import Floats
 
 
 class Episode(NamedTuple):
-    """A temporary slowdown, by `factor`, of the machine on which a rank runs when the slowdown begins.
-
-    `begin` and `end` are seconds since the job's start.
-    """
+    """A slowdown of the machine that has `rank` at `begin`. Times are seconds since the job's start."""
 
     rank: int
     begin: float
@@ -30,8 +27,7 @@ class EpisodePattern(NamedTuple):
 
     mean_gap_seconds: float
     seconds: tuple[float, float]
-    """The shortest and the longest duration of a temporary slowdown. Durations are log-uniform between
-    them."""
+    """The shortest and the longest duration, between which durations are log-uniform."""
     factors: tuple[float, float]
     """The lowest and the highest factor by which a temporary slowdown multiplies step times."""
 
@@ -58,19 +54,13 @@ class EpisodeFactors:
         self._next_change: Floats = np.zeros(len(episodes))
 
     def at(self, now: Floats) -> Floats:
-        """Return the slowdown factors, of shape (jobs, workers), at each simulated job's time in `now`.
-
-        The times must not decrease between calls.
-        """
+        """Return the factors, by row and rank, at each row's time in `now`, which must not decrease."""
         for row in np.flatnonzero(now >= self._next_change).tolist():
             self._update(row, float(now[row]))
         return self._factors
 
     def leave_machine(self, row: int, rank: int, now: float) -> None:
-        """End a rank's current temporary slowdown in the job `row`, as it has moved to another machine.
-
-        Its later slowdowns apply to the new machine.
-        """
+        """End a rank's current episode, as it has moved. Its later ones apply to the new machine."""
         self._remaining[row] = [
             episode for episode in self._remaining[row] if episode.rank != rank or episode.begin > now
         ]

@@ -24,10 +24,7 @@ NO_PROCESS: Final = ProcessId(attempt=0)
 
 
 class Window(NamedTuple):
-    """The step time statistics of one finished measurement window, on which straggler rules decide.
-
-    A window is a period of a minimum number of iterations and seconds. Arrays are indexed by rank.
-    """
+    """The statistics of one finished window, on which rules decide. Arrays are indexed by rank."""
 
     number: int
     """The position of this measurement window among those of its job, counted from 1."""
@@ -37,45 +34,33 @@ class Window(NamedTuple):
     seconds: float
     iteration_p50: float
     samples: Counts
-    """For each rank, the number of mini-batches whose full step time was measured in this measurement window.
-    The median step time, `busy`, covers only these."""
+    """The mini-batches whose full step time was measured, which are all that `busy` covers."""
     busy: Floats
-    """Each rank's median step time in seconds, from receiving the parameters to sending the gradient; NaN if
-    none was measured."""
+    """The median step time in seconds; NaN if none was measured."""
     late: Floats
-    """For each rank, the fraction of iterations in which its gradient was the last that the update waited for
-    (the N-th), was dropped, or was missing."""
+    """The fraction of iterations in which the rank's gradient was the N-th, dropped or missing."""
     accepted: Floats
-    """For each rank, the fraction of the measurement window's iterations in which its gradient arrived in
-    time for the update."""
+    """The fraction of iterations in which the rank's gradient was accepted."""
     whole: Flags
     """For each rank, whether it was neither restarted nor replaced during the measurement window."""
 
 
 class Block(NamedTuple):
-    """The step times of a run of consecutive iterations, which the aggregator analyzes for slow workers.
-
-    Unknown step times are NaN.
-    """
+    """The step times of one block, by iteration and rank. Unknown ones are NaN."""
 
     seconds: Floats
     """The duration of each iteration in this run of consecutive iterations."""
     accepted: Floats
-    """The step times of the workers whose gradients arrived in time for the update, by iteration and rank;
-    NaN for the others."""
+    """The step times of accepted gradients."""
     dropped: Floats
-    """The step times of the mini-batches that were too late for their update but ran to completion, by the
-    iteration in which they ended and by rank."""
+    """Those of late mini-batches that ran to completion, in the iteration in which they ended."""
 
 
 class WindowAccumulator:
     """Collects the step times of each simulated job's current measurement window, until it is complete."""
 
     def __init__(self, rows: int, workers: int, iterations: int, seconds: float) -> None:
-        """Open a measurement window for each of `rows` jobs.
-
-        A window closes once it has lasted both `iterations` and `seconds`.
-        """
+        """Open a window for each row. It closes once it has lasted both `iterations` and `seconds`."""
         self._min_length = (iterations, seconds)
         self._length: Counts = np.zeros(rows, dtype=np.int64)
         self._opened: Floats = np.zeros(rows)
@@ -87,12 +72,10 @@ class WindowAccumulator:
         self._whole: Flags = np.ones((rows, workers), dtype=bool)
 
     def add(self, seconds: Floats, own: Floats, carried: Floats, accepted: Flags, late: Flags) -> None:
-        """Record one iteration of every simulated job in its current measurement window.
+        """Record one iteration of every row; all arrays but `seconds` are by row and rank.
 
-        `seconds` has each job's iteration time; the other arrays are by job and rank. `own` and `carried` are
-        the step times measured in the iteration, or NaN: `own` of mini-batches that began in it, and
-        `carried` of late ones from earlier iterations. `accepted` marks the first N gradients, and `late` all
-        but the first N - 1.
+        `own` has the step times of mini-batches that began in the iteration, and `carried` those of earlier
+        ones. `accepted` marks the first N gradients, and `late` all but the first N - 1.
         """
         if self._length.max() == self._times.shape[1]:
             self._times = np.concatenate([self._times, np.full_like(self._times, np.nan)], axis=1)
@@ -118,10 +101,7 @@ class WindowAccumulator:
         return int(self._number[row]) + 1
 
     def close(self, now: Floats) -> list[tuple[int, Window]]:
-        """Close the measurement windows that are long enough at `now`, and open the next ones.
-
-        Returns the row (the simulated job's index) and the statistics of each closed window.
-        """
+        """Close and return by row the windows that are long enough at `now`, and open the next ones."""
         iterations, seconds = self._min_length
         due = np.flatnonzero((self._length >= iterations) & (now - self._opened >= seconds))
         if not due.size:
@@ -180,10 +160,7 @@ def ignore_progress(_: float) -> None:
 
 
 def partial_progress(progress: ProgressCallback, number: int, of: int) -> ProgressCallback:
-    """Return a callback that reports one part of a task to `progress` as a fraction of the whole.
-
-    The task has `of` equal parts, and this is part `number`, counted from 0.
-    """
+    """Return a callback that reports part `number` (from 0) of `of` equal parts to `progress`."""
     return lambda share: progress((number + share) / of)
 
 
@@ -196,11 +173,9 @@ class JobShape(NamedTuple):
     """The number of backup workers, b."""
     iterations: int = 7200
     window_iterations: int = 60
-    """The fewest iterations in a measurement window, the period over which workers' step times are
-    compared."""
+    """The fewest iterations in a window."""
     window_seconds: float = 120.0
-    """The shortest duration of a measurement window, the period over which workers' step times are
-    compared."""
+    """The shortest duration of a window."""
     restart_seconds: float = 20.0
     """Time from an in-place restart or a crash until the worker is ready."""
     surge_seconds: float = 60.0
@@ -217,10 +192,7 @@ class JobShape(NamedTuple):
 
 
 class JobRow(NamedTuple):
-    """One row of the simulator's arrays: a simulated job under one straggler rule.
-
-    `job` is an index into the simulator's `step_times`, and `rule` into the caller's list of rules.
-    """
+    """One row: `job` indexes the simulator's `step_times`, and `rule` the caller's list of rules."""
 
     job: int
     rule: int
@@ -238,10 +210,7 @@ class JobSimulator:
     """
 
     def __init__(self, shape: JobShape, step_times: Sequence[StepTimes], rows: Sequence[JobRow]) -> None:
-        """Start each simulated job in `rows` at time 0, with the first worker of every rank ready.
-
-        `step_times` is indexed by `JobRow.job`.
-        """
+        """Start each row at time 0, with the first worker of every rank ready."""
         count = len(rows)
         workers = shape.workers
         self.shape = shape
@@ -251,21 +220,18 @@ class JobSimulator:
         self.processes = [[ProcessId()] * workers for _ in rows]
         self._required = np.array([row.required or shape.required for row in rows])
         self._ends = np.arange(count), self._required - 1
-        """An index into the sorted arrival times of gradients that selects each job's N-th, which ends its
-        iteration."""
+        """Selects each row's N-th gradient, which ends its iteration, from the sorted arrival times."""
         self._step_times = list(step_times)
         self._free_at: Floats = np.zeros((count, workers))
         """By simulated job and rank, the earliest time at which the worker can begin its next mini-batch."""
         self._late_step: Floats = np.full((count, workers), np.nan)
-        """By job and rank, the step time of a mini-batch that missed its update, and that the worker is still
-        computing; NaN if there is none."""
+        """By row and rank, the step time of a late mini-batch that is still being computed, or NaN."""
         self._surge_ready_at: Floats = np.full((count, workers), np.inf)
         self._cold_until: NDArray[np.int64] = np.zeros((count, workers), dtype=np.int64)
         self._seconds: Floats = np.zeros((count, BLOCK, workers))
         self._completes: Flags = np.zeros((count, BLOCK, workers), dtype=bool)
         self._deaths: dict[int, list[ScheduledKill]] = {}
-        """The scheduled crashes of workers in each simulated job, by row. They are valid until that job's
-        step times are generated again."""
+        """Each row's scheduled crashes, which are valid until its step times are generated again."""
         self.stops = [0] * count
         """For each simulated job, how often replacing a worker has stopped the whole job, as in DDP mode."""
         self._blocks = Block(
@@ -273,43 +239,29 @@ class JobSimulator:
             accepted=np.full((count, losses.BLOCK, workers), np.nan),
             dropped=np.full((count, losses.BLOCK, workers), np.nan),
         )
-        """Each simulated job's step times that have been collected since its last analysis for slow
-        workers."""
+        """Each row's step times since its last complete block."""
         self._block_iterations: Counts = np.zeros(count, dtype=np.int64)
         self._block_seconds: Floats = np.zeros(count)
         self.ended_blocks: dict[int, int] = {}
-        """The simulated jobs (rows) that have just completed a block, a run of iterations to analyze for slow
-        workers, each with that block's number of iterations."""
+        """The rows that have just completed a block, each with its number of iterations."""
         self.node_factors: Floats = np.ones((count, workers))
-        """By job and rank, the current slowdown factor of the worker's node. It is 1 unless a simulation of a
-        cluster sets it."""
+        """By row and rank, the slowdown of the worker's node, which a simulated cluster sets."""
         self._episodes = EpisodeFactors([row.episodes for row in rows], workers)
         self.windows = WindowAccumulator(count, workers, shape.window_iterations, shape.window_seconds)
 
     def run(self, progress: ProgressCallback = ignore_progress) -> Iterator[list[tuple[int, Window]]]:
-        """Run all jobs to the end, and yield (row, statistics) pairs whenever measurement windows close.
-
-        A row is a simulated job's index, and a window a period over which step times are compared. Restarts
-        and replacements that are requested between two yields start at the end of those windows.
-        """
+        """Run all jobs to the end, and yield the (row, window) pairs whenever windows close."""
         return filter(None, self.iterations(progress))
 
     def iterations(self, progress: ProgressCallback = ignore_progress) -> Iterator[list[tuple[int, Window]]]:
-        """Run all jobs to the end, and yield after every iteration.
-
-        Each value lists the measurement windows that have just closed, as (row, statistics) pairs, and may be
-        empty.
-        """
+        """Like `run`, but yield after every iteration, even if no window has closed."""
         while self.iteration < self.shape.iterations:
             if self.iteration % BLOCK == 0:
                 progress(self.iteration / self.shape.iterations)
             yield self.advance()
 
     def advance(self) -> list[tuple[int, Window]]:
-        """Run one iteration of every job, and return the row and statistics of each window that closes.
-
-        A window is the period over which the workers' step times are compared.
-        """
+        """Run one iteration of every job, and return the (row, window) pairs that it closes."""
         if self.iteration % BLOCK == 0:
             self._enter_block()
         self._promote()
@@ -320,14 +272,11 @@ class JobSimulator:
 
     @property
     def ends_block(self) -> bool:
-        """Whether any job has just completed a block, a run of iterations to analyze for slow workers."""
+        """Whether any row has just completed a block."""
         return bool(self.ended_blocks)
 
     def block(self, row: int) -> Block:
-        """Return the step times of the run of iterations that the job `row` has just completed.
-
-        They are for the analysis of slow workers, and are valid until the next iteration.
-        """
+        """Return the block that `row` has just completed. It is valid until the next iteration."""
         return Block(*(values[row, : self.ended_blocks[row]] for values in self._blocks))
 
     def restart(self, row: int, rank: int) -> None:
@@ -344,11 +293,7 @@ class JobSimulator:
         )
 
     def stop_and_replace(self, row: int, ranks: Sequence[int]) -> None:
-        """Stop the whole simulated job `row` once while `ranks` move to new machines, as a DDP job does.
-
-        The stop lasts `surge_seconds`. That includes the new workers' warm-up, so their first steps are not
-        slower.
-        """
+        """Stop `row` for `surge_seconds`, including warm-up, while `ranks` move, as a DDP job does."""
         self.stops[row] += 1
         self.now[row] += self.shape.surge_seconds
         self._free_at[row] = self.now[row]
@@ -357,11 +302,7 @@ class JobSimulator:
             self._move(row, rank, cold_iterations=0)
 
     def continue_with(self, row: int, now: float, processes: Sequence[ProcessId]) -> None:
-        """Set the clock and each rank's process for the next iteration of the simulated job `row`.
-
-        `now` is in seconds since the job started. `processes` has `NO_PROCESS` for a rank without a worker;
-        at least N ranks must have one.
-        """
+        """Set the clock and the processes of `row`, of which at least N must not be `NO_PROCESS`."""
         self.now[row] = now
         changed = [rank for rank, process in enumerate(self.processes[row]) if process != processes[rank]]
         for rank in changed:
@@ -389,10 +330,7 @@ class JobSimulator:
         return self._step_times[self.rows[row].job].slowdown(self.iteration, self.processes[row])
 
     def slowdown_with(self, row: int, rank: int, process: ProcessId) -> float:
-        """Return the permanent slowdown factor that a rank of the job `row` would have with `process`.
-
-        `process` identifies the worker after a restart or replacement, so this tells whether that would help.
-        """
+        """Return the permanent slowdown of a rank with `process`, which tells if a remedy would help."""
         processes = [*self.processes[row][:rank], process, *self.processes[row][rank + 1 :]]
         return float(self._step_times[self.rows[row].job].slowdown(self.iteration, processes)[rank])
 
@@ -447,10 +385,7 @@ class JobSimulator:
             self._generate(row)
 
     def _generate(self, row: int) -> None:
-        """Generate the step times and crashes of the job `row` for the current `BLOCK` iterations.
-
-        This is needed every `BLOCK` iterations, and whenever one of the job's processes changes.
-        """
+        """Generate the step times and crashes of `row`, for a new block or a changed process."""
         block = self.iteration // BLOCK
         step_times = self._step_times[self.rows[row].job]
         processes = self.processes[row]
@@ -468,10 +403,7 @@ class JobSimulator:
                 self._move(row, rank, self.shape.cold_iterations)
 
     def _move(self, row: int, rank: int, cold_iterations: int) -> None:
-        """Replace a rank's simulated worker with a new one, which runs on a new machine and is ready now.
-
-        Its steps are slower for `cold_iterations` iterations, while it warms up.
-        """
+        """Replace a worker by one on a new machine, which is ready now but slower for a while."""
         successor = ProcessId(self.processes[row][rank].attempt + 1)
         self._episodes.leave_machine(row, rank, float(self.now[row]))
         self._replace(row, rank, successor, self.now[row], cold_iterations)

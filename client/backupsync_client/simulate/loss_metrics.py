@@ -22,17 +22,12 @@ class LossMetrics:
     def __init__(self) -> None:
         self.slow_workers = SlowWorkers()
         self.examples = 0
-        """The number of training examples so far, for the simulated metrics. Each accepted gradient counts as
-        one."""
+        """The training examples so far. Each accepted gradient counts as one."""
         self._meter = LossMeter()
         self._processes: Sequence[tuple[int, int]] = ()
 
     def take(self, block: Block, processes: Sequence[tuple[int, int]]) -> None:
-        """Update which workers are slow, and the time that they have cost, from the iterations in `block`.
-
-        `processes` identifies each rank's current process, by a number that each replacement raises and by
-        its number of restarts in place.
-        """
+        """Update the slow workers and their lost time; `processes` has each rank's attempt and start."""
         ended = [rank for rank, earlier in enumerate(self._processes) if processes[rank] != earlier]
         if len(ended) == len(processes):
             self._meter = LossMeter()

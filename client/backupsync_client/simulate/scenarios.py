@@ -30,18 +30,15 @@ TAIL: Final[Rules] = [
 GUMBEL: Final[Rules] = [{"kind": "Gumbel", "loc": 0.954, "scale": 0.1115}]
 JITTER: Final[Rules] = [{"kind": "LogNormal", "sigma": 0.02}]
 UNEVEN: Final[Rules] = [*JITTER, {"kind": "Gumbel", "loc": 0.948, "scale": 0.09, "drawnBy": "Ticket"}]
-"""The random noise on step times that stands for batches of uneven cost. It makes step times vary by 12 %, as
-in the long-context job that Lin et al. traced (OSDI 2025)."""
+"""Uneven batches vary step times by 12 %, as in the long-context job of Lin et al. (OSDI 2025)."""
 BREAK_EVEN: Final = "break-even"
 """The scenario name that selects all of `BREAK_EVEN_SCENARIOS`, which test when replacing a worker pays."""
 DEFAULT_SECONDS: Final = 4 * 3600.0
-"""How long a simulated job trains by default if no worker is slow. A job with very short steps is
-shortened."""
+"""How long a job trains by default if no worker is slow. One with very short steps is shortened."""
 _USUAL_MAX_ITERATIONS: Final = 20_000
 _MIN_WINDOWS: Final = 12
 _MIN_SAMPLES: Final = 8
-"""The fewest completed mini-batches that each rank must have in a trace, for the simulator to replay its step
-times."""
+"""The fewest completed mini-batches that each rank must have in a trace to be simulated."""
 
 
 class Scenario(NamedTuple):
@@ -50,22 +47,15 @@ class Scenario(NamedTuple):
     name: str
     what: str
     rules: Callable[[random.Random, JobShape, float], Rules]
-    """Builds the list of noise, slowdowns and crashes to inject into one job's step times. Its arguments are
-    a random generator, the job's size and the healthy step time."""
+    """Builds a profile's rules from a random generator, the job's shape and the healthy step time."""
     heals_by_restart: bool = False
-    """Whether restarting a worker's process on the same machine ends its permanent slowdown, as with a memory
-    leak."""
+    """Whether a restart on the same machine ends a permanent slowdown, as with a memory leak."""
     episode_pattern: EpisodePattern | None = None
     restarts_all: bool = False
     straggler_factor: float = STRAGGLER_FACTOR
-    """The permanent slowdown factor from which a worker counts as a true straggler, which the simulated
-    straggler detection is expected to find."""
 
     def profile(self, seed: int, shape: JobShape, step_seconds: float) -> Profile:
-        """Return the description of the step times (noise, slowdowns, crashes) of the job with this seed.
-
-        `step_seconds` is a healthy worker's step time.
-        """
+        """Return the profile of the job with this seed; a healthy step takes `step_seconds`."""
         rng = random.Random(f"{self.name}/{seed}")
         rules = self.rules(rng, shape, step_seconds)
         document = {"seed": rng.getrandbits(62), "stepSeconds": step_seconds, "rules": rules}
@@ -121,21 +111,13 @@ def _pauses(_rng: random.Random, _shape: JobShape, step: float) -> Rules:
 
 
 def _episodes(rng: random.Random, shape: JobShape, step: float) -> Rules:
-    """Return step time rules that slow each worker 1.5-3 times for 30 s to 10 min, about every 2 h.
-
-    `step` is the healthy step time in seconds.
-    """
     return [*HEALTHY, *_slowdowns(rng, shape, step, every=7200, shortest=30, longest=600)]
 
 
 def _slowdowns(
     rng: random.Random, shape: JobShape, step: float, *, every: float, shortest: float, longest: float
 ) -> Rules:
-    """Return step time rules that temporarily make each worker 1.5-3 times slower, at random times.
-
-    The slowdowns are `every` seconds apart on average, and their durations are log-uniform from `shortest` to
-    `longest` seconds. `step` is the healthy step time.
-    """
+    """Slow each worker 1.5-3 times, on average `every` seconds, for a log-uniform duration."""
     rules: Rules = []
     for rank in range(shape.workers):
         iteration = rng.expovariate(step / every)
@@ -148,18 +130,12 @@ def _slowdowns(
 
 
 def _bursts(rng: random.Random, shape: JobShape, step: float) -> Rules:
-    """Return step time rules that slow each worker 1.5-3 times for 30 s to 3 min, about every 20 min.
-
-    They stand for noisy neighbours. `step` is the healthy step time in seconds.
-    """
+    """Add the short and frequent slowdowns that noisy neighbours cause."""
     return [*GUMBEL, *_slowdowns(rng, shape, step, every=1200, shortest=30, longest=180)]
 
 
 def _deaths(rng: random.Random, shape: JobShape, step: float) -> Rules:
-    """Return rules that crash each simulated worker about every two hours. It restarts in place.
-
-    `step` is the healthy step time in seconds.
-    """
+    """Crash each worker about every two hours. It restarts in place."""
     rules = list(HEALTHY)
     for rank in range(shape.workers):
         iteration = rng.expovariate(step / 7200)
@@ -173,12 +149,8 @@ def _deaths(rng: random.Random, shape: JobShape, step: float) -> Rules:
 
 
 def _job_wide(rng: random.Random, shape: JobShape, step: float) -> Rules:
-    """Return step time rules that halve the speed of half the workers for 30 min, like a slow switch.
-
-    Replacements do not help against this. At least b + 2 workers, or all if there are fewer, are affected, to
-    differ from the scenario `beyond`, which has one more slow worker than the b backup workers. `step` is the
-    healthy step time in seconds.
-    """
+    """Halve the speed of half the workers for 30 min, like a slow switch, which no replacement cures."""
+    # At least b + 2 are affected, to differ from the scenario `beyond`.
     count = min(max(shape.backups + 2, shape.workers // 2), shape.workers)
     slow = {"kind": "Persistent", "factor": 2.0, "ranks": sorted(rng.sample(range(shape.workers), count))}
     return [
@@ -277,26 +249,18 @@ BREAK_EVEN_SCENARIOS: Final = (
         "uneven", "all machines are healthy, and uneven batches vary step times by 12 %", _noise(UNEVEN)
     ),
 )
-"""The scenarios that test when replacing a worker pays. In them a replacement stops the whole job, and every
-permanently slow worker counts as a straggler."""
+"""The scenarios that test when replacing a worker pays."""
 
 
 def default_iterations(step_seconds: float, window_iterations: int = 0, window_seconds: float = 0.0) -> int:
-    """Return the default number of iterations of a simulated job: four hours, or less if steps are short.
-
-    A shortened job still has enough measurement windows to detect a straggler, replace it and observe the
-    replacement. Such a window, over which step times are compared, lasts at least `window_iterations` and at
-    least `window_seconds`.
-    """
+    """Return the iterations of four hours, or fewer if steps are short."""
+    # A shortened job still has enough windows to detect a straggler, replace it and observe the replacement.
     windows = _MIN_WINDOWS * max(window_iterations, window_seconds / step_seconds)
     return min(round(DEFAULT_SECONDS / step_seconds), max(_USUAL_MAX_ITERATIONS, round(windows)))
 
 
 def default_sizes(names: Sequence[str]) -> tuple[int, int]:
-    """Return the default numbers of workers and backup workers (N, b) for the named scenarios.
-
-    These are the sizes of the published results. Raises BackupSyncError for an unknown name.
-    """
+    """Return the (N, b) of the published results. Raises BackupSyncError for an unknown scenario."""
     if all(scenario in BREAK_EVEN_SCENARIOS for scenario in _named(names)):
         return 4, 0
     return 8, 2
@@ -305,11 +269,7 @@ def default_sizes(names: Sequence[str]) -> tuple[int, int]:
 def builtin_scenarios(
     names: Sequence[str], shape: JobShape, seeds: range, step_seconds: float
 ) -> list[NamedSetting]:
-    """Return the jobs to simulate for the built-in scenarios in `names`, one job for each seed.
-
-    Empty `names` select all of `SCENARIOS`. `step_seconds` is a healthy worker's step time. Raises
-    BackupSyncError for an unknown name.
-    """
+    """Return one job per seed of the scenarios in `names`, or of all `SCENARIOS` if it is empty."""
     return [
         NamedSetting(what=scenario.what, setting=scenario.setting(seeds, shape, step_seconds))
         for scenario in _named(names)
@@ -330,11 +290,7 @@ def _named(names: Sequence[str]) -> Sequence[Scenario]:
 
 
 def profile_scenario(path: Path, seeds: range, step_seconds: float) -> NamedSetting:
-    """Return a scenario whose step times follow the profile file at `path`, with one job per seed.
-
-    A profile describes the workers' noise, slowdowns and crashes. `step_seconds` is the healthy step time if
-    the profile sets none. Raises ProfileError.
-    """
+    """Return one job per seed with the profile at `path`, whose step time defaults to `step_seconds`."""
     profile = load_profile(path)
     jobs = tuple(profile.model_copy(update={"seed": profile.seed + seed}) for seed in seeds)
     setting = Setting(name=path.stem, profiles=jobs, step_seconds=profile.step_seconds or step_seconds)
@@ -350,12 +306,9 @@ class TraceScenario(NamedTuple):
 
 
 def trace_scenario(path: Path, seeds: range) -> TraceScenario:
-    """Return a scenario that replays a real run's step times from its trace, with one job per seed.
+    """Return one job per seed that replays the completed mini-batches of a real run's trace.
 
-    The result also has the run's numbers of workers and backup workers. Raises TraceError, BackupSyncError.
-
-    Only mini-batches that ran to completion are used. Each rank loops over its times from a random offset, so
-    correlation between ranks is lost.
+    Each rank loops over its times from a random offset, so correlation between ranks is lost.
     """
     required, backups, times = _recorded_times(path)
     rng = random.Random(seeds.start)
@@ -369,10 +322,7 @@ def trace_scenario(path: Path, seeds: range) -> TraceScenario:
 
 
 def _recorded_times(path: Path) -> tuple[int, int, dict[int, list[float]]]:
-    """Return a traced run's numbers of workers and backup workers, and each rank's step times in seconds.
-
-    The lists are repeated or cut to the same length. Raises TraceError, BackupSyncError.
-    """
+    """Return a traced run's N and b, and each rank's step times, repeated or cut to one length."""
     aggregation: dict[str, Any] = {}
     by_attempt: dict[tuple[int, int], list[float]] = {}
     for line in read_trace(path):
@@ -390,11 +340,7 @@ def _recorded_times(path: Path) -> tuple[int, int, dict[int, list[float]]]:
 
 
 def _rank_times(path: Path, rank: int, by_attempt: dict[tuple[int, int], list[float]]) -> list[float]:
-    """Return a rank's step times in a trace, from the first worker with that rank that has enough of them.
-
-    Its replacements may have run on better machines. `by_attempt` has the times by (rank, attempt), where
-    each replacement is a new attempt. Raises BackupSyncError, naming the trace at `path`, if none has enough.
-    """
+    """Return the times of a rank's first attempt with enough; later ones may have had better machines."""
     rows = [row for (row_rank, _), row in sorted(by_attempt.items()) if row_rank == rank]
     enough = [row for row in rows if len(row) >= _MIN_SAMPLES]
     if not enough:

@@ -8,11 +8,9 @@ from msgspec import Struct
 from backupsync_client.simulate.step_times import Flags, Floats
 
 STRAGGLER_FACTOR: Final = 1.5
-"""By default, a simulated worker counts as a true straggler, which a rule should detect, if it is permanently
-slower than a healthy worker by at least this factor."""
+"""The default factor from which a permanently slow worker is a true straggler."""
 ANY_SLOWDOWN: Final = 1.001
-"""A slowdown factor just above 1. As a scenario's threshold, it makes every permanently slow worker count as
-a true straggler."""
+"""With this factor, every permanently slow worker is a true straggler."""
 
 
 class Detection(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -21,11 +19,9 @@ class Detection(Struct, frozen=True, kw_only=True, rename="camel"):
     job: int
     rank: int
     windows: int | None = None
-    """The number of windows (periods over which step times are compared) from when the worker became slow
-    until the rule detected it, counting the one in which it became slow. None if it was never detected."""
+    """The windows until it was detected, counting the one in which it became slow; None if never."""
     iterations: int | None = None
-    """The number of iterations from when the worker became slow until the rule detected it; None if it never
-    did."""
+    """The iterations until it was detected; None if never."""
 
 
 class Score(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -41,8 +37,7 @@ class Score(Struct, frozen=True, kw_only=True, rename="camel"):
     seconds: float
     """The training time under this straggler rule, summed over all simulated jobs."""
     false_steps: int
-    """The number of false positives: restarts and replacements of workers that had no permanent slowdown, or
-    one below the scenario's threshold for a straggler."""
+    """The number of false positives."""
     futile_steps: int
     """The number of replacements of true stragglers after which that rank was no faster."""
     steps: int
@@ -78,10 +73,7 @@ class Score(Struct, frozen=True, kw_only=True, rename="camel"):
 
     @property
     def saved(self) -> float:
-        """The fraction of training time that the straggler rule saved, compared with replacing no worker.
-
-        It is negative if the rule cost time.
-        """
+        """The fraction of time saved compared with replacing no worker, which may be negative."""
         return 1.0 - self.seconds / self.seconds_without if self.seconds_without else 0.0
 
     @property
@@ -99,11 +91,7 @@ class ScoreKeeper:
     """Counts a straggler rule's detections, actions and false positives in one simulated job."""
 
     def __init__(self, job: int, onsets: Mapping[int, int], factor: float = STRAGGLER_FACTOR) -> None:
-        """Begin to score a straggler rule in the simulated job with the index `job`.
-
-        `onsets` maps each true straggler's rank to the iteration from which it is slower by at least
-        `factor`.
-        """
+        """`onsets` has the iteration from which each true straggler's rank is slower by `factor`."""
         self._factor = factor
         self.steps = 0
         self.false_steps = 0
@@ -114,20 +102,14 @@ class ScoreKeeper:
         self._found: dict[int, Detection] = {}
 
     def window(self, iteration: int, slowdown: Floats, flagged: Flags) -> None:
-        """Record the ranks that the rule has `flagged` as stragglers at the end of a measurement window.
-
-        This also adds the window to the detection delays. The window closes before `iteration`, and
-        `slowdown` has each rank's true permanent slowdown factor.
-        """
+        """Like `within_window`, at the end of a window, which is added to the detection delays."""
         self.within_window(iteration, slowdown, flagged)
         for rank, onset in self._onsets.items():
             self._windows[rank] += iteration > onset
 
     def within_window(self, iteration: int, slowdown: Floats, flagged: Flags) -> None:
-        """Record the ranks that the rule has `flagged` as stragglers before `iteration`.
+        """Record the first time that a rank with a true `slowdown` is `flagged`, before `iteration`.
 
-        `slowdown` has each rank's true permanent slowdown factor. For the detection delay, the current window
-        (the period over which step times are compared) counts in full. Only a rank's first detection counts.
         A rank that is replaced by mistake before it becomes slow never counts as a straggler.
         """
         for rank, onset in self._onsets.items():
@@ -144,11 +126,7 @@ class ScoreKeeper:
                 )
 
     def step(self, slowdown: float, after: float, *, replaces: bool) -> None:
-        """Count a restart or, if `replaces`, a replacement of a worker that the straggler rule has ordered.
-
-        `slowdown` and `after` are the worker's true slowdown factors before and after it. It is a false
-        positive if the worker was no straggler, and futile if a straggler's replacement is no faster.
-        """
+        """Count a restart or replacement, given the worker's true `slowdown` before and `after` it."""
         self.steps += 1
         if slowdown < self._factor:
             self.false_steps += 1

@@ -22,8 +22,7 @@ Flags = NDArray[np.bool_]
 BLOCK: Final = 512
 """The number of iterations for which simulated step times are generated at once."""
 COMPLETED_FRACTION: Final = 1 / FULL_BATCH_SHARE
-"""The fraction of mini-batches that a worker computes to the end even when they are too late for the update,
-so that its step time can be measured."""
+"""The fraction of late mini-batches that run to completion, so that the step time can be measured."""
 
 
 class ProcessId(NamedTuple):
@@ -46,10 +45,7 @@ class ScheduledKill(NamedTuple):
 
 
 class StepTimes:
-    """Generates the step times of one simulated job's workers.
-
-    They follow a `Profile`, whose rules add noise, slowdowns and crashes to a fixed or recorded step time.
-    """
+    """Generates the step times of one simulated job's workers from a `Profile`."""
 
     def __init__(
         self,
@@ -85,10 +81,7 @@ class StepTimes:
             self._medians = np.ones(workers)
 
     def seconds(self, block: int, processes: Sequence[ProcessId]) -> Floats:
-        """Return the step times of these processes for `BLOCK` iterations, of shape (BLOCK, workers).
-
-        The first of those iterations is `block * BLOCK`.
-        """
+        """Return the step times of these processes in a block, of shape (BLOCK, workers)."""
         if self._block != block:
             pairs = zip(self._profile.rules, self._seeds, strict=True)
             self._block = block
@@ -113,19 +106,13 @@ class StepTimes:
         return seconds
 
     def to_the_end(self, block: int) -> Flags:
-        """Return a (BLOCK, workers) mask of the mini-batches that run to completion even when late.
-
-        It covers the `BLOCK` iterations from `block * BLOCK` on.
-        """
+        """Return a (BLOCK, workers) mask of the mini-batches that run to completion even when late."""
         seed = distributions.digest(self._profile.seed, "to-the-end")
         flags: Flags = _generator(seed, block).random((BLOCK, self.workers)) < COMPLETED_FRACTION
         return flags
 
     def deaths(self, block: int, processes: Sequence[ProcessId]) -> list[ScheduledKill]:
-        """Return the crashes that the profile schedules for these processes, in order.
-
-        This covers the `BLOCK` iterations from `block * BLOCK` on.
-        """
+        """Return the crashes that the profile schedules for these processes in a block, in order."""
         kills = []
         for rule in self._profile.rules:
             if not isinstance(rule, Kill):
@@ -142,10 +129,7 @@ class StepTimes:
         return sorted(kills)
 
     def slowdown(self, iteration: int, processes: Sequence[ProcessId]) -> Floats:
-        """Return the factor by which each simulated rank is permanently slowed down in this iteration.
-
-        It is the true value, without noise.
-        """
+        """Return each rank's true permanent slowdown factor in this iteration, without noise."""
         block = iteration // BLOCK
         factor = self._recorded_medians(processes)
         for rule in self._profile.rules:
@@ -156,10 +140,7 @@ class StepTimes:
         return factor
 
     def onsets(self, least: float) -> dict[int, int]:
-        """Return the iteration from which each simulated rank is permanently at least `least` times slower.
-
-        Ranks that never become that slow are left out.
-        """
+        """Return the iteration from which a rank is permanently `least` times slower, for those that are."""
         onsets: dict[int, int] = {}
         processes = [ProcessId()] * self.workers
         for iteration in sorted({0, *(rule.first_iteration for rule in self._profile.rules)}):
@@ -168,10 +149,7 @@ class StepTimes:
         return onsets
 
     def _applies(self, rule: Rule, block: int, processes: Sequence[ProcessId]) -> Flags | None:
-        """Return a (BLOCK, workers) mask of the steps that a noise, slowdown or crash `rule` affects.
-
-        It covers the `BLOCK` iterations from `block * BLOCK` on. Returns None if no step is affected.
-        """
+        """Return a (BLOCK, workers) mask of the steps that `rule` affects; None if there are none."""
         first = rule.first_iteration
         length = rule.iterations
         begin = block * BLOCK
@@ -212,11 +190,7 @@ class StepTimes:
         return base
 
     def _recorded_medians(self, processes: Sequence[ProcessId]) -> Floats:
-        """Return how slow each rank was in the real run whose step times the simulation replays.
-
-        That is its median step time, relative to the median over the ranks. It is 1 for a rank that has been
-        replaced, and if no step times are replayed.
-        """
+        """Return each rank's recorded median step time relative to all ranks'; 1 after a replacement."""
         return np.where([process.attempt > 1 for process in processes], 1.0, self._medians)
 
     def _median_ratios(self) -> Floats:
@@ -230,10 +204,7 @@ class StepTimes:
 
 
 def _recorded(profile: Profile) -> dict[int, Floats]:
-    """Return the real step times that `profile` replays, by rank; empty if it has none.
-
-    They are scaled as the profile says, and padded to equal length with the rank's median.
-    """
+    """Return the recorded step times by rank, scaled and padded with the rank's median."""
     recorded = profile.recorded
     if recorded is None or not recorded.times:
         return {}

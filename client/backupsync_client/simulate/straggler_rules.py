@@ -25,8 +25,7 @@ START_TIME: Final = 1_700_000_000.0
 """Unix time at which a simulated job starts."""
 EPOCH: Final = 1
 FEWEST_PEERS: Final = 2
-"""The lowest value that `spec.stragglers.minimumPeers` accepts: the fewest other workers that a worker's step
-time can be compared with."""
+"""The lowest value that `spec.stragglers.minimumPeers` accepts."""
 
 
 class JobState(NamedTuple):
@@ -42,8 +41,7 @@ class JobState(NamedTuple):
     """A mask of the ranks for which a replacement pod is starting."""
     iterations_left: int
     slowdown: Floats
-    """The true permanent slowdown factor of each rank. Only the oracle, the baseline rule with perfect
-    knowledge, may read it."""
+    """The true permanent slowdown of each rank, which only the oracle may read."""
     straggler_factor: float = STRAGGLER_FACTOR
     """The permanent slowdown factor from which the scenario counts a worker as a true straggler."""
     restarts_all: bool = False
@@ -52,11 +50,7 @@ class JobState(NamedTuple):
     """How often replacing a worker has stopped the whole job so far."""
 
     def attempt(self, rank: int) -> int:
-        """Return the generation (attempt) of the rank's worker, from 1, as the aggregator would report it.
-
-        If replacements stop the whole job, each stop gives all ranks a new attempt, even those that keep
-        their machines.
-        """
+        """Return the attempt that the aggregator would report, which a stop of the job raises for all."""
         return 1 + self.stops if self.restarts_all else self.processes[rank].attempt
 
 
@@ -111,11 +105,7 @@ class Threshold:
     """Another system's straggler rule, which replaces a worker as soon as it meets a condition."""
 
     def __init__(self, condition: Callable[[Window, Flags], Flags]) -> None:
-        """Create the rule from `condition`, which returns a mask of the ranks to replace.
-
-        It receives a measurement window's statistics, and a mask of the ranks that ran throughout that
-        window.
-        """
+        """`condition` takes a window and the ranks that ran throughout it, and masks those to replace."""
         self._condition = condition
 
     def judge(self, window: Window, state: JobState) -> Decision:
@@ -126,11 +116,7 @@ class Threshold:
 
 
 class DlRover:
-    """DLRover's straggler rule, which needs four workers or more.
-
-    It replaces a worker if even the shorter of its last two measured step times is over twice the workers'
-    median.
-    """
+    """DLRover's straggler rule, which needs four workers or more."""
 
     def __init__(self) -> None:
         self._busy_before: Floats | None = None
@@ -139,7 +125,7 @@ class DlRover:
     def judge(self, window: Window, state: JobState) -> Decision:
         """Replace the workers whose step time is over twice the median, even in the faster of two windows.
 
-        This measurement window and the previous one stand for DLRover's two rounds of measurement.
+        This window and the previous one stand for DLRover's two rounds of measurement.
         """
         before = self._busy_before
         processes = self._processes_before
@@ -196,20 +182,13 @@ def drop_ratio(window: Window, _measured: Flags) -> Flags:
 
 
 def nvrx(window: Window, measured: Flags) -> Flags:
-    """Flag the workers whose speed is below 75 % of the fastest worker's, as NVIDIA's NVRx does.
-
-    The fastest is chosen among `measured`, a mask of the ranks that ran throughout the measurement window.
-    """
+    """Flag the workers whose speed is below 75 % of the fastest worker's, as NVIDIA's NVRx does."""
     flagged: Flags = np.min(window.busy[measured]) / window.busy < 0.75
     return flagged
 
 
 def envoy(window: Window, measured: Flags) -> Flags:
-    """Flag the workers with unusually few on-time gradients, as Envoy's outlier detection would.
-
-    Their rate must be 1.9 standard deviations below the mean. This needs 5 `measured` workers, and flags at
-    most 10 % of them, or one if that is more.
-    """
+    """Flag the workers with unusually few on-time gradients, as Envoy's outlier detection would."""
     rate = np.where(measured, window.accepted, np.inf)
     if measured.sum() < 5:
         return np.zeros_like(measured)
@@ -220,10 +199,7 @@ def envoy(window: Window, measured: Flags) -> Flags:
 
 
 def hadoop(window: Window, measured: Flags) -> Flags:
-    """Flag the workers with unusually long step times, by Hadoop's straggler rule.
-
-    The limit is the median plus 3 scaled median absolute deviations. This needs 10 `measured` workers.
-    """
+    """Flag the workers with unusually long step times, by Hadoop's straggler rule."""
     if measured.sum() < 10:
         return np.zeros_like(measured)
     median = np.median(window.busy[measured])
@@ -268,20 +244,12 @@ ORACLE: Final = Rule(
 
 
 class BackupSyncDetector:
-    """Applies BackupSync's own threshold rule (`stragglers.assess`) to one simulated job.
-
-    That rule replaces a worker that has exceeded the limits in `stragglers.slow` for several measurement
-    windows.
-    """
+    """Applies BackupSync's own threshold rule (`stragglers.assess`) to one simulated job."""
 
     rule = StragglerRule.THRESHOLD
 
     def __init__(self, spec: StragglerSpec, shape: JobShape) -> None:
-        """Set up BackupSync's straggler rule with the settings in `spec`, for one simulated job.
-
-        `shape` gives the job's size and timing. `spec.mode` is overridden with Enforce, because only a rule
-        that replaces workers can be compared with others.
-        """
+        """The mode becomes Enforce, because only a rule that replaces workers can be compared."""
         self.history = StragglerHistory()
         self._spec = spec.model_copy(update={"mode": StragglerMode.ENFORCE})
         self._shape = shape
@@ -336,11 +304,7 @@ class BackupSyncDetector:
 
 
 class BreakEvenDetector(BackupSyncDetector):
-    """Applies BackupSync's break-even rule, which replaces a slow worker once that pays, to one job.
-
-    It also decides between the ends of measurement windows, whenever the time lost to slow workers is
-    updated.
-    """
+    """Applies BackupSync's break-even rule, which also decides after each block, between windows."""
 
     rule = StragglerRule.BREAK_EVEN
 
@@ -350,10 +314,7 @@ class BreakEvenDetector(BackupSyncDetector):
         self._latest_window = Samples(at=START_TIME, epoch=EPOCH)
 
     def measure(self, block: Block, state: JobState) -> None:
-        """Update the time lost to slow workers from the run of iterations (`block`) that just ended.
-
-        The aggregator does this whether or not its metrics are scraped.
-        """
+        """Update the lost time from `block`, as the aggregator does whether or not it is scraped."""
         processes = [(state.attempt(rank), process.start) for rank, process in enumerate(state.processes)]
         self.metrics.take(block, processes)
 
@@ -383,10 +344,7 @@ def to_samples(window: Window, state: JobState) -> Samples:
 
 
 def window_samples(window: Window, processes: Sequence[ProcessId], at: float) -> Samples:
-    """Return a measurement window's statistics as the aggregator's metrics, scraped at Unix time `at`.
-
-    `processes` has each rank's current process.
-    """
+    """Return a window's statistics as the aggregator's metrics, scraped at Unix time `at`."""
     count = window.samples.tolist()
     busy = window.busy.tolist()
     late = window.late.tolist()
@@ -416,11 +374,7 @@ def window_samples(window: Window, processes: Sequence[ProcessId], at: float) ->
 
 
 def backupsync_rule(spec: StragglerSpec, shape: JobShape) -> Rule:
-    """Return the BackupSync straggler rule that a new job with `spec` gets.
-
-    The break-even rule replaces a worker by the time that it has cost, and the threshold rule by fixed
-    limits. `shape` gives the simulated job's size and timing.
-    """
+    """Return the BackupSync rule, break-even or threshold, that a new job with `spec` gets."""
     if _uses_break_even(spec):
         what = "BackupSync's break-even rule, which a job with these settings gets"
         return Rule("ours", what, lambda: BreakEvenDetector(spec, shape))
@@ -429,11 +383,7 @@ def backupsync_rule(spec: StragglerSpec, shape: JobShape) -> Rule:
 
 
 def other_backupsync_rule(spec: StragglerSpec, shape: JobShape) -> Rule:
-    """Return the BackupSync straggler rule, break-even or threshold, that `spec` does not select.
-
-    `shape` gives the simulated job's size and timing. If it has too few workers for the threshold rule's
-    `minimumPeers`, that is lowered, but not below 2.
-    """
+    """Return the rule that `spec` does not select, with `minimumPeers` lowered for a small job."""
     if not _uses_break_even(spec):
         what = "BackupSync's break-even rule (spec.stragglers.rule: BreakEven)"
         return Rule("break-even", what, lambda: BreakEvenDetector(spec, shape))

@@ -22,20 +22,15 @@ from backupsync_client.simulate.cluster.scheduler import Cluster, Pod, Scheduler
 from backupsync_client.simulate.cluster.training import ParameterServerTraining
 
 SCRAPE_SECONDS: Final = 15.0
-"""The simulated interval between Prometheus scrapes, and between the operator's queries, as in the Helm
-chart."""
+"""The interval between Prometheus scrapes, and between the operator's queries, as in the chart."""
 _RETRY_SECONDS: Final = 60.0
 """The operator's longest pause before it creates a rejected pod again."""
 _RECONCILES_AT_ONCE: Final = 4
-"""The most reconciles that run in a row before simulated time advances. Several are needed, because each
-one's actions change what the next observes."""
+"""Several reconciles run before time advances, because each one changes what the next observes."""
 
 
 class Backend:
-    """Simulates the operator for one job on its own cluster, with the operator's real planner.
-
-    The planner, which decides which pods start and stop, is told nothing about the nodes' speed.
-    """
+    """Simulates the operator for one job with the real planner, which is not told the nodes' speed."""
 
     def __init__(self, job: Job, cluster: Cluster) -> None:
         self.scheduler = Scheduler(cluster)
@@ -44,8 +39,7 @@ class Backend:
         self.status = JobStatus()
         self.events: list[tuple[float, EmitEvent]] = []
         self.withdrawals = 0
-        """The number of worker pods that were deleted before they had trained, such as cancelled
-        replacements."""
+        """The worker pods that were deleted before they had trained, such as cancelled replacements."""
         self._manifest = job.manifest()
         self._rejections: tuple[Rejection, ...] = ()
         self._reconciled_state: object = None
@@ -59,11 +53,7 @@ class Backend:
         return next(entry.reason for entry in self.status.conditions if entry.type == "Failed")
 
     def advance(self, now: float, samples: Samples) -> None:
-        """Bring the simulated cluster and job up to the time `now`, and run the operator's reconcile.
-
-        It reconciles only if something has changed, or a requeue is due. `samples` are the job's latest
-        metrics from Prometheus.
-        """
+        """Bring the cluster and the job up to `now`, and reconcile if something changed or is due."""
         for _ in range(_RECONCILES_AT_ONCE):
             self.training.advance(now)
             self.scheduler.advance(now)
@@ -116,10 +106,7 @@ class Backend:
             self.withdrawals += not pod.has_trained
 
     def _start(self, replicas: Sequence[ReplicaId], now: float) -> None:
-        """Create the simulated pods in `replicas` that do not exist yet, as the operator does.
-
-        Replacements come last, and no more are created once the API server has rejected one.
-        """
+        """Create the missing pods as the operator does: replacements last, and none after a rejection."""
         candidates = {worker.id for worker in self.status.workers if worker.candidate}
         missing = [replica for replica in replicas if replica not in self.scheduler.pods]
         self._rejections = ()

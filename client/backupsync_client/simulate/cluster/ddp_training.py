@@ -42,11 +42,9 @@ class DdpTraining(Training):
         self._saved_steps = 0
         self._stops_after_step = False
         self._exit_at = math.inf
-        """The time at which the ranks that are stopping will have saved their checkpoint and exited; infinity
-        if that is not scheduled yet."""
+        """When the stopping ranks will have saved their checkpoint and exited."""
         self._kill_at = math.inf
-        """The time at which the ranks that are stopping are killed, because their grace period ends; infinity
-        if none is running out."""
+        """When the grace period of the stopping ranks ends."""
 
     @override
     def apply(self, desired: Desired) -> None:

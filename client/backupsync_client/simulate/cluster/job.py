@@ -17,11 +17,9 @@ class Job(NamedTuple):
     start_seconds: float = 50.0
     """The time from the start of a worker's process until it trains at full speed."""
     save_seconds: float = 10.0
-    """The time in which a DDP script writes a checkpoint when it is stopped. A job on spot machines
-    takes this long to write or read any checkpoint."""
+    """The time for a DDP script to save when it is stopped, and on spot machines for any write or read."""
     background_save_seconds: float = 1.0
-    """The training time that a job on spot machines loses for each checkpoint that is written in the
-    background."""
+    """The training time that a job on spot machines loses for each checkpoint in the background."""
     checkpoint_seconds: float = 1800.0
     """The time between periodic checkpoints, on healthy machines."""
     is_ddp: bool = False
@@ -29,8 +27,7 @@ class Job(NamedTuple):
     saves_on_sigterm: bool = True
     """Whether the DDP script saves a checkpoint when it is stopped, as in `spec.program.savesOnSigterm`."""
     below_quorum: BelowQuorum = BelowQuorum.WAIT
-    """What the job does with fewer than N workers: Wait, or Redistribute their work. Only the simulation of
-    spot machines models the step time with fewer than N."""
+    """Only the simulation of spot machines models the step time with fewer than N workers."""
     stragglers: StragglerSpec = StragglerSpec()
     run_policy: RunPolicy = RunPolicy()
 
@@ -46,10 +43,7 @@ class Job(NamedTuple):
 
     @property
     def quorum_deadline_seconds(self) -> float:
-        """How long the job may have too few workers before it fails (`belowQuorum.deadlineSeconds`).
-
-        It is the default plus a worker's start time, since a long start would otherwise fail the job.
-        """
+        """The default `belowQuorum.deadlineSeconds` plus a start, which would otherwise fail the job."""
         return QuorumSpec().deadline_seconds + self.start_seconds
 
     def manifest(self) -> BackupSyncJob:

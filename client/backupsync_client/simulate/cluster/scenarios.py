@@ -30,8 +30,7 @@ class ScenarioResult(Struct, frozen=True, kw_only=True, rename="camel"):
     cluster: Cluster
     first_seed: int
     time_ratio: float | None
-    """The training time of the simulated jobs that finished, divided by their time on healthy machines; None
-    if all failed."""
+    """The finished jobs' time, divided by their time on healthy machines; None if all failed."""
     time_over_never_acting: float | None
     jobs: tuple[JobResult, ...]
 
@@ -46,10 +45,7 @@ class ClusterScenario(NamedTuple):
     has_uneven_batches: bool = False
 
     def simulate(self, seeds: range, progress: ProgressCallback = ignore_progress) -> ScenarioResult:
-        """Simulate one job for each random seed, and return their results, which are deterministic.
-
-        `progress` is called periodically with the fraction of the work that is done.
-        """
+        """Simulate one job for each seed. The results are deterministic."""
         rules = UNEVEN if self.has_uneven_batches else JITTER
         profiles = [Profile.model_validate({"seed": seed, "rules": rules}) for seed in seeds]
         jobs = simulate_jobs(self.job, self.cluster, profiles, progress)

@@ -17,8 +17,7 @@ from backupsync.rejections import EXCEEDED_QUOTA
 SCALE_DOWN_SECONDS: Final = 600.0
 """How long an added node must be empty before it is removed, which is Cluster Autoscaler's default."""
 NODE_DELETION_SECONDS: Final = 50.0
-"""The time after which a lost machine's node is deleted. A cloud deletes the node of a lost machine, and its
-pods, once Kubernetes has marked it as unreachable."""
+"""A cloud deletes a lost machine's node and pods once Kubernetes has marked it as unreachable."""
 _AGGREGATOR_NODE: Final = "cpu-node"
 
 
@@ -27,8 +26,7 @@ class Node(Struct, frozen=True, rename="camel", omit_defaults=True):
 
     slowdown: float
     cycle: tuple[float, float] | None = None
-    """The seconds for which the node is slow, and then those for which it is fast, repeated forever. None if
-    its slowdown is constant."""
+    """The seconds for which the node is slow and then fast, repeated forever; None if it is constant."""
 
     def slowdown_at(self, seconds: float) -> float:
         """Return the factor by which this node multiplies step times, `seconds` after training began."""
@@ -44,11 +42,9 @@ class CompetingPod(Struct, frozen=True, kw_only=True, rename="camel"):
     arrival_seconds: float = 0.0
     """When the competing pod is created, in seconds since the simulated job began to train."""
     run_seconds: float = 7200.0
-    """How long this pod of another job runs once it is scheduled. The default exceeds
-    `runPolicy.pendingDeadlineSeconds`, so that a simulated job that waits for its place on the node fails."""
+    """The default exceeds `runPolicy.pendingDeadlineSeconds`, so that a job that waits for it fails."""
     shares_quota: bool = False
-    """Whether this pod of another job is in the simulated job's namespace. It then counts against the same
-    ResourceQuota, and takes any quota that the simulated job frees."""
+    """Whether the pod counts against the job's ResourceQuota, and takes any that the job frees."""
 
 
 class Cluster(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -58,8 +54,7 @@ class Cluster(Struct, frozen=True, kw_only=True, rename="camel"):
     slots: int = 1
     """How many worker pods, or pods of other jobs, fit on each node."""
     quota: int | None = None
-    """How many pods the namespace's ResourceQuota allows; None without one. Workers count against it, and so
-    do other jobs' pods with `shares_quota`."""
+    """How many pods the namespace's ResourceQuota allows; None without one."""
     competing_pods: tuple[CompetingPod, ...] = ()
     add_node_seconds: float | None = None
     """The time in which an autoscaler adds a healthy node for pending pods; None without an autoscaler."""
@@ -89,8 +84,7 @@ class Pod(_Request):
 
     id: ReplicaId
     is_standby: bool = False
-    """In a DDP job, whether the pod starts its training processes only when it is told to, rather than as
-    soon as it runs."""
+    """In a DDP job, whether the pod starts its ranks only when it is told to."""
     running_since: float | None = None
     restarts: int = 0
     kill_at: float | None = None
@@ -116,10 +110,7 @@ class Pod(_Request):
 
 
 class Scheduler:
-    """Admits, places and starts the pods of a simulated cluster.
-
-    A terminating pod keeps its place on the node and its quota until it is removed.
-    """
+    """Admits, places and starts pods. A terminating one keeps its slot and quota until it is removed."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.pods: dict[ReplicaId, Pod] = {}
@@ -133,8 +124,7 @@ class Scheduler:
         self._ready_at: dict[str, float] = {}
         """For each node that the autoscaler is adding, the time at which it becomes ready."""
         self._last_used: dict[str, float] = {}
-        """For each node that the autoscaler has added, the simulated time at which it last had a pod, or else
-        became ready."""
+        """For each node that the autoscaler has added, when it last had a pod, or else became ready."""
 
     def create(self, pod: Pod) -> Rejection | None:
         """Create a pod and return None, or return the API server's rejection if it exceeds the quota."""

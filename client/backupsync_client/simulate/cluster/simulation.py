@@ -28,11 +28,9 @@ from backupsync_client.simulate.step_times import BLOCK, StepTimes
 from backupsync_client.simulate.straggler_rules import EPOCH, START_TIME, window_samples
 
 TICK_SECONDS: Final = 5.0
-"""The interval in simulated seconds at which the cluster and the operator act, which stands for their
-latency."""
+"""The interval at which the cluster and the operator act, which stands for their latency."""
 NO_PROGRESS: Final = "NoProgress"
-"""The failure reason of a simulated job that the operator keeps running, but that has reached no new step for
-a day."""
+"""The failure of a job that the operator keeps running, but that has reached no new step for a day."""
 _NO_PROGRESS_SECONDS: Final = 86_400.0
 
 
@@ -66,10 +64,7 @@ class JobResult(Struct, frozen=True, kw_only=True, rename="camel"):
 def simulate_jobs(
     job: Job, cluster: Cluster, profiles: Sequence[Profile], progress: ProgressCallback = ignore_progress
 ) -> list[JobResult]:
-    """Simulate the job on the cluster once for each of `profiles`, which describe its workers' step times.
-
-    The job must fit on the cluster's nodes.
-    """
+    """Simulate the job, which must fit on the cluster, once with the step times of each profile."""
     count = len(profiles)
     window = job.stragglers.window
     shape = JobShape(job.workers, job.backups, job.iterations, window.iterations, window.seconds)
@@ -148,10 +143,7 @@ class _Run:
         self._training.is_in_step = True
 
     def end_iteration(self, window: Window | None) -> None:
-        """Run the cluster and operator up to the end of the job's iteration, and update its metrics.
-
-        `window` is the measurement window that this iteration has closed, if any.
-        """
+        """Run the cluster up to the end of the iteration, which has closed `window`, if any."""
         end = self._began + float(self._world.now[self._row])
         while self.is_running and self._next_tick < end:
             self._tick()

@@ -26,18 +26,13 @@ class SpotMarket(Struct, frozen=True, kw_only=True, rename="camel"):
 
     losses_per_hour: float
     lost_share: float
-    """The mean fraction of the job's running spot machines that are lost together in one burst of
-    preemptions."""
+    """The mean fraction of the running machines that are lost in one burst."""
     arrivals_per_hour: float
     replaced_share: float
-    """The mean fraction of the job's missing spot machines that are replaced together when new machines
-    arrive."""
+    """The mean fraction of the missing machines that are replaced in one burst."""
 
     def draw(self, machines: int, seconds: float, choose: random.Random) -> Iterator[MachineChange]:
-        """Yield random losses and arrivals of machines over `seconds`, for a job that wants `machines`.
-
-        The first change adds all of them.
-        """
+        """Yield random changes over `seconds` for a job that wants `machines`. The first adds them all."""
         names = (f"spot-{number}" for number in count())
         running = [next(names) for _ in range(machines)]
         yield MachineChange(0.0, added=tuple(running))
@@ -56,11 +51,7 @@ class SpotMarket(Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 def _burst_size(machines: int, mean_share: float, choose: random.Random) -> int:
-    """Draw how many of `machines` one burst of losses or arrivals affects, `mean_share` of them on average.
-
-    The fraction is drawn uniformly between 0 and twice that mean. It then varies about as much as the
-    preemptions in the traces of AWS spot machines that the Bamboo paper has published.
-    """
+    """Draw how many of `machines` one burst affects. It varies about as much as in Bamboo's traces."""
     share = choose.uniform(0.0, 2 * mean_share)
     return sum(choose.random() < share for _ in range(machines))
 

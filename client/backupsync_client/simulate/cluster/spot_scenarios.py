@@ -20,18 +20,15 @@ _JOB: Final = Job(
     checkpoint_seconds=300.0,
     run_policy=RunPolicy(pending_deadline_seconds=86_400.0),
 )
-"""The base of the jobs on spot machines. It is as long as the AWS spot traces of the Bamboo paper, and writes
-checkpoints as often as the project template. Its deadline for pending pods is a day: with the default, most
-jobs that wait for machines would fail, and so stop paying for them."""
+"""It is as long as Bamboo's traces, and writes checkpoints as often as the project template. With the default
+deadline for pending pods, most jobs that wait for machines would fail, and so stop paying.
+"""
 WAITING_JOB: Final = _JOB._replace(workers=7, backups=1)
 REDISTRIBUTING_JOB: Final = _JOB._replace(workers=8, below_quorum=BelowQuorum.REDISTRIBUTE)
 
 
 class SpotResult(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The results of one spot scenario's simulated jobs, under one policy for missing workers.
-
-    With too few workers, a job either waits, or redistributes their mini-batches among the others.
-    """
+    """The results of one spot scenario's jobs, under one policy for missing workers."""
 
     scenario: str
     description: str
@@ -42,8 +39,7 @@ class SpotResult(Struct, frozen=True, kw_only=True, rename="camel"):
     market: SpotMarket
     first_seed: int
     trained_share: float
-    """The fraction of the paid machine time that went into training steps that were kept. It assumes
-    `minBatchSize`, and that a forward and backward pass takes a time proportional to its batch size."""
+    """The fraction of the paid time whose steps were kept, if a pass's time is proportional to its batch."""
     trained_share_fixed_pass: float
     """The same if workers take whole mini-batches, or if a smaller batch saves no time."""
     jobs: tuple[SpotJobResult, ...]

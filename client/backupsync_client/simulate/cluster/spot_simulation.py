@@ -24,27 +24,19 @@ from backupsync_client.simulate.cluster.spot_market import MachineChange
 from backupsync_client.simulate.straggler_rules import EPOCH, START_TIME
 
 COPY_SECONDS: Final = 60.0
-"""The time to replace a lost parameter server shard, and to copy its state from the surviving replica.
-Machines that are lost within this time count as lost together."""
+"""The time to replace a lost shard and copy its state. Machines lost within it count as lost together."""
 _SILENT_SECONDS: Final = 2 * WireSpec().heartbeat_seconds
-"""How long a job waits for a worker on a lost machine before the other workers take over its examples: two
-heartbeats."""
+"""How long a job waits for a worker on a lost machine before others take over its examples."""
 
 
 class SpotJobResult(Struct, frozen=True, kw_only=True, rename="camel"):
-    """The outcome of one simulated job on spot machines.
-
-    Machine time is in seconds, summed over the machines.
-    """
+    """The outcome of one job on spot machines. Machine time is summed over the machines."""
 
     paid_seconds: float
     trained_seconds: float
-    """The machine time that went into training steps, without those that a return to a checkpoint undid. It
-    assumes that a forward and backward pass takes a time proportional to its batch size."""
+    """The machine time of the steps that were kept, if a pass takes time in proportion to its batch."""
     trained_seconds_fixed_pass: float
-    """The machine time that the training steps would need with all N workers, without steps that a return to
-    a checkpoint undid. While workers are missing, the others split their examples into extra, smaller
-    batches. This estimate assumes that such a batch takes as long as a full one."""
+    """The same if the extra, smaller batches of missing workers each take as long as a full one."""
     lost_machines: int
     returns_to_checkpoint: int
     longest_standstill_seconds: float
@@ -55,22 +47,14 @@ class SpotJobResult(Struct, frozen=True, kw_only=True, rename="camel"):
 def simulate_spot_job(
     job: Job, changes: Iterable[MachineChange], pull_seconds: float, choose: random.Random
 ) -> SpotJobResult:
-    """Simulate a job on spot machines for `job.hours` from its creation, or until it fails.
-
-    `changes` says when it gains and loses machines, and `pull_seconds` is the time to pull the image.
-    `choose` draws the machines on which the parameter server's shards are placed.
-    """
+    """Simulate a job for `job.hours`, or until it fails. `choose` draws the machines of its shards."""
     return _SpotRun(job, pull_seconds, choose).run(deque(changes))
 
 
 def takes_both_copies(
     lost: Collection[str], machines: Sequence[str], shards: int, choose: random.Random
 ) -> bool:
-    """Draw whether losing the `lost` machines destroys both replicas of some part of the parameters.
-
-    The parameter server has `shards` processes, and two of them hold each part. They are spread evenly over
-    `machines`, in an order that is drawn from `choose`.
-    """
+    """Draw whether the `lost` machines hold both copies of a part, with shards spread evenly."""
     order = choose.sample(machines, len(machines))
     nodes = choose.sample([order[index % len(order)] for index in range(shards)], shards)
     mirrors = choose_mirrors(tuple(nodes))
@@ -95,17 +79,14 @@ class _SpotRun:
         self._training = self._backend.training
         self._now = START_TIME
         self._pause_seconds = 0.0
-        """How long training must still pause, because of lost machines and checkpoints. It counts down only
-        while the job has enough workers to train."""
+        """How long training must still pause. It counts down only while the job has enough workers."""
         self._lost_at: dict[str, float] = {}
-        """By machine name, the simulated time in seconds at which it was lost. This covers only machines that
-        ran a worker, and therefore parameter server shards."""
+        """When each machine that ran a worker, and therefore shards, was lost."""
         self._lost_machines = 0
         self._returns_to_checkpoint = 0
         self._paid_seconds = 0.0
         self._trained = (0.0, 0.0)
-        """The machine seconds that have gone into training so far, in two estimates. The first assumes that a
-        forward and backward pass takes a time proportional to its batch size, and the second a fixed time."""
+        """The two estimates of `SpotJobResult`: `trained_seconds` and `trained_seconds_fixed_pass`."""
         self._saved = self._trained
         self._due_at = START_TIME + job.checkpoint_seconds
         self._write: _Write | None = None
@@ -144,11 +125,7 @@ class _SpotRun:
         scheduler.nodes |= dict.fromkeys(change.added, Node(1.0))
 
     def _charge_loss(self, lost: list[str], in_use: list[str]) -> None:
-        """Account for the time that losing the machines `lost`, out of those `in_use`, costs the job.
-
-        That is at most a pause to redo the current iteration, unless both replicas of some parameters are
-        lost. The job then returns to its last checkpoint.
-        """
+        """Charge a pause to redo the iteration, or a return to the checkpoint if a part is lost."""
         job = self._job
         recent = [node for node, at in self._lost_at.items() if self._now - at <= COPY_SECONDS]
         self._lost_at |= dict.fromkeys(lost, self._now)
@@ -181,10 +158,7 @@ class _SpotRun:
             self._write = None
 
     def _begin_write(self) -> None:
-        """Begin to write the checkpoint that is due.
-
-        It is postponed for a limited time while a lost parameter server shard is being restored.
-        """
+        """Begin the checkpoint that is due, but wait a limited time while a lost shard is restored."""
         job = self._job
         has_all_copies = all(self._now - at > COPY_SECONDS for at in self._lost_at.values())
         if has_all_copies or self._now - self._due_at >= min(LONGEST_DELAY_SECONDS, job.checkpoint_seconds):
@@ -192,10 +166,7 @@ class _SpotRun:
             self._pause_seconds += job.background_save_seconds if has_all_copies else job.save_seconds
 
     def _train(self, seconds: float) -> None:
-        """Add `seconds` for each live worker to the total machine time that has gone into training.
-
-        A backup worker counts too, although its gradient may be dropped.
-        """
+        """Add `seconds` for each live worker, even a backup, to the machine time that has trained."""
         if not seconds:
             return
         live = len(self._training.live())

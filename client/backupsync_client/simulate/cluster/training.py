@@ -31,28 +31,21 @@ class Training(ABC):
     """Simulates what runs in one job's pods: the aggregator, and the workers that join it and train."""
 
     def __init__(self, job: Job, pods: dict[ReplicaId, Pod]) -> None:
-        """Simulate `job` on `pods`.
-
-        A terminating pod is removed from `pods` once its processes have exited.
-        """
+        """Simulate `job` on `pods`, from which a terminating pod is removed once it has exited."""
         self.desired = Desired(term=0, generation=-1, members=(), workers=0, backup_workers=0)
         self.iteration = 0
-        """The number of iterations that the simulated job has completed, including those that were lost in a
-        restart and must be repeated."""
+        """The completed iterations, including those that were lost in a restart."""
         self.repeated_steps = 0
         self.is_in_step = False
         self._job = job
         self._pods = pods
         self._members: dict[tuple[int, int], Member] = {}
-        """The workers that have joined the simulated aggregator, by rank and attempt, a number that tells a
-        worker from its replacement."""
+        """The workers that have joined, by rank and attempt."""
         self._is_candidate: dict[tuple[int, int], bool] = {}
-        """For each worker that the operator wants in the job, whether it is a replacement that has yet to
-        take over. The key is its rank and attempt, a number that each replacement raises."""
+        """By rank and attempt, whether a desired worker is a replacement that has yet to take over."""
         self._failure = reasons.NONE
         self._fewest_workers = 0
-        """How many live workers are enough to train while the policy Redistribute divides the work of missing
-        workers among them; 0 while the job needs all N."""
+        """How many live workers suffice while the policy Redistribute applies; 0 if it needs all N."""
 
     @property
     def steps(self) -> int:
@@ -88,10 +81,7 @@ class Training(ABC):
         self._after_step(now)
 
     def version(self) -> object:
-        """Return a value that changes whenever the operator has reason to reconcile the job.
-
-        Further iterations alone do not change it.
-        """
+        """Return a value that changes whenever the operator has reason to reconcile the job."""
         states = [(key, member.state) for key, member in self._members.items()]
         progress = (self.iteration > 0, self._fewest_workers, self._failure)
         return self.desired.order, progress, states, self._supervisor_statuses()
@@ -152,10 +142,7 @@ class Training(ABC):
 
 
 class ParameterServerTraining(Training):
-    """A simulated job with a parameter server, which trains while enough workers are live.
-
-    The aggregator has the model, so no step is ever repeated.
-    """
+    """A job with a parameter server, which trains while enough workers are live and repeats no step."""
 
     _below_quorum_since = math.inf
     _started_at = math.inf
