@@ -16,8 +16,7 @@ from backupsync_client.console import LiteralConsole
 
 EVERY_SECONDS: Final = 2.0
 _INTERVAL_DIVISOR: Final = 10
-"""Outside a terminal, the time between progress lines grows to the elapsed time divided by this, so that a
-long run has a short log."""
+"""The pause between plain lines grows to the elapsed time divided by this, to keep long logs short."""
 _RECENT_EVENTS: Final = 3
 
 
@@ -25,10 +24,7 @@ class Display(Protocol):
     """Shows a job's status and events on stderr."""
 
     def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:
-        """Show the job's status, either as `line` or as what `render` returns for the terminal's height.
-
-        `phase` is the job's phase. When it changes, a new `line` is printed however recent the last one is.
-        """
+        """Show `line`, or what `render` returns for the terminal's height. A new `phase` shows at once."""
 
     def add_event(self, line: str, *, warning: bool) -> None:
         """Show one of the job's events to the user; `warning` says whether it is a warning."""
@@ -50,10 +46,7 @@ class PlainDisplay(Display):
         self._printed_at = 0.0
 
     def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:  # noqa: ARG002
-        """Print the status `line`, unless it is unchanged, or comes too soon and `phase` is unchanged.
-
-        The time between lines starts at two seconds, and grows to `max_interval` as the run goes on.
-        """
+        """Print `line` if it has changed, and is due or has a new `phase`."""
         elapsed_seconds = self._printed_at - self._began
         pause = min(self._max_interval, max(self._min_interval, elapsed_seconds / _INTERVAL_DIVISOR))
         recent = time.monotonic() - self._printed_at < pause

@@ -27,20 +27,14 @@ _DECISIONS: Final = 8
 """How many of the operator's latest decisions about a job `backupsync explain --all` shows."""
 _START_PROBLEMS: Final = frozenset(entry.reason for entry in groups.PODS.entries)
 _RECENT: Final = timedelta(minutes=10)
-"""The age at which `explain` hides an event that precedes the last change of the job's Ready condition.
-Events of pods and problems with their start are hidden as soon as it changes. `--all` still shows them."""
+"""The age at which an event from before the last change of Ready is hidden, except with `--all`."""
 _READY_REASONS: Final = {"FailedScheduling": reasons.UNSCHEDULABLE}
-"""Maps the reason of a Kubernetes event to the reason of the job's Ready condition that reports the same
-problem, so that `explain` shows it only once."""
+"""The reason of the Ready condition that reports the same problem as an event, which is shown once."""
 _BACK_OFF: Final = "Back-off pulling image"
 
 
 def explain(details: JobDetails, *, everything: bool) -> list[str]:
-    """Return the lines of `backupsync explain`: a short overview of the job, and then details.
-
-    By default, the details cover only what is unusual now. `everything` adds normal conditions and past
-    decisions.
-    """
+    """Return an overview of the job, and then what is unusual now, or else `everything`."""
     lines = detail_lines(details) if everything else _lines_beyond(answer_for(details), details)
     return [*overview(details), "", *lines] if lines else overview(details)
 
@@ -62,10 +56,7 @@ def detail_lines(details: JobDetails) -> list[str]:
 
 
 def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
-    """Return the lines that `explain` prints below its overview: current problems that `answer` omits.
-
-    `answer` is the overview's content: how the job is doing, why, and what comes next.
-    """
+    """Return the current problems that the overview's `answer` omits."""
     job = details.job
     breakdown = details.breakdown
     findings = breakdown.findings if breakdown is not None else ()
@@ -87,11 +78,7 @@ def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
 
 
 def _without_repeated_endings(event_lines: Iterable[str], why: str) -> Iterator[str]:
-    """Yield `event_lines`, with a long repeated ending replaced by a reference such as "as above".
-
-    An ending is repeated if `why`, the overview's explanation, or the last unshortened event ends the same
-    way.
-    """
+    """Shorten the lines that end like the overview's `why`, or like the last unshortened one."""
     last_whole_line = ""
     for line in event_lines:
         shortened = without_repeated_ending(line, why, 'the rest is as in the line "why"')
@@ -157,10 +144,7 @@ def _dated(at: datetime | None) -> str:
 
 
 def explain_stragglers(job: Job) -> Iterator[str]:
-    """Yield the lines of `explain --all` on how slow workers are detected, and on each worker's health.
-
-    A finished job has none.
-    """
+    """Yield the lines of `explain --all` on straggler detection, and on each worker's health."""
     assessed = [member for member in job.ranks if member.verdict]
     applied = job.straggler_rule
     if applied is not None and applied.name != StragglerRule.BREAK_EVEN and not job.finished:
@@ -193,11 +177,7 @@ def explain_stragglers(job: Job) -> Iterator[str]:
 
 
 def _with_window_in_use(rule: StragglerSpec, progress: Progress | None) -> tuple[StragglerSpec, list[str]]:
-    """Return the straggler settings with the measurement window that the aggregator really uses, and notes.
-
-    The window is the period over which step times are compared. A note says if an edit of `stragglers.window`
-    may not have taken effect yet.
-    """
+    """Return the settings with the window that the aggregator really uses, and a note if it differs."""
     if progress is None or progress.window_seconds is None:
         return rule, []
     used = {"iterations": progress.window_iterations, "seconds": progress.window_seconds}
@@ -208,10 +188,7 @@ def _with_window_in_use(rule: StragglerSpec, progress: Progress | None) -> tuple
 
 
 def _current_events(details: JobDetails) -> Iterator[Event]:
-    """Yield the events that `explain` shows by default, each with its message shortened to one line.
-
-    Left out are events that are old or resolved, and those that a condition or a warning already reports.
-    """
+    """Yield the events that are not old, resolved or reported elsewhere, each shortened to one line."""
     ready = details.job.condition("Ready")
     changed_at = None if ready is None else ready.last_transition_time
     stated = {remark.reason for remark in details.job.remarks}
@@ -227,11 +204,7 @@ def _current_events(details: JobDetails) -> Iterator[Event]:
 
 
 def _decisions(job: Job, lines: Sequence[str], events: Sequence[Event]) -> list[Decision]:
-    """Return the operator's latest decisions about a job, except those that `explain` already shows.
-
-    `lines` is its output so far. A decision also counts as shown if it ends with the message of one of the
-    job's `events` that is in `lines`.
-    """
+    """Return the operator's latest decisions, except those that the output `lines` already show."""
     shown = "\n".join(lines)
     messages = tuple(event.message for event in events if event.message and event.message in shown)
     decisions = [
@@ -243,10 +216,7 @@ def _decisions(job: Job, lines: Sequence[str], events: Sequence[Event]) -> list[
 
 
 def _is_duplicate(event: Event, lines: Sequence[str]) -> bool:
-    """Whether the output `lines` already say what an event says.
-
-    The kubelet's four different events about a missing image count as the same.
-    """
+    """Whether `lines` already say what an event says. The four about a missing image count as one."""
     if any(event.message in line for line in lines):
         return True
     if event.message.startswith("Failed to pull image"):  # on old kubelets only this one has the cause
@@ -256,10 +226,7 @@ def _is_duplicate(event: Event, lines: Sequence[str]) -> bool:
 
 
 def explain_events(events: Sequence[Event]) -> Iterator[str]:
-    """Yield lines for `explain` on a job's latest events: those about stragglers, then other warnings.
-
-    Identical warnings share a line.
-    """
+    """Yield the latest events about stragglers, then other warnings, of which equal ones share a line."""
     about_stragglers = [e for e in events if e.reason in straggler_text.STRAGGLER_EVENTS]
     for event in about_stragglers[-straggler_text.EVENTS_SHOWN :]:
         yield f"{_dated(event.time)}{event.reason}: {event.message}"
@@ -297,11 +264,7 @@ def _histories(job: Job) -> Iterator[str]:
 
 
 def _history(who: str, replica: Member | Shard, counted: int = 0) -> Iterator[str]:
-    """Yield a line that counts the crashes, disruptions and evictions of a worker or other replica, if any.
-
-    A disruption is, for example, a deleted pod or a lost node. `who` names the replica in the line, and
-    `counted` is the number of its crashes that count toward `backoffLimit`.
-    """
+    """Yield a line with a replica's crashes, of which `counted` count toward `backoffLimit`."""
     counts = {
         format_count(replica.crashes_total, "crash"): replica.crashes_total,
         f"{counted} counted toward backoffLimit": counted,

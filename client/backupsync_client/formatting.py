@@ -15,18 +15,15 @@ from backupsync.waiting.totals import Finding, TimeBreakdown
 _MAX_EXACT = 1e12
 """The limit below which a whole-numbered metric is shown with all its digits, rather than with four."""
 AGGREGATOR_SILENT_TEXT: Final = "the aggregator is not responding"
-"""What a progress line shows while the aggregator does not respond. It replaces the iteration rate and the
-number of live workers, which are then out of date."""
+"""Replaces the iteration rate and the number of live workers, which are then out of date."""
 _MIN_SHOWN_SECONDS = 1.0
 """The least lost or saved time that a job's summary mentions. Anything shorter would be printed as 0:00."""
 _MAX_METRICS = 8
 """The most training or evaluation metrics that are printed in one line; the rest become "and 3 more"."""
 _MIN_REPEATED_LENGTH = 60
-"""How many characters the common ending of two messages must have for the second to say "as above" instead. A
-shorter ending is quicker to read again than to look up."""
+"""A shorter common ending is quicker to read again than to look up after "as above"."""
 _WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")
-"""Matches a word and the spaces before it, for wrapping lines. A command in backticks counts as one word, so
-that it stays on one line and can be copied."""
+"""A word with the spaces before it. A command in backticks is one word, so that it can be copied."""
 _CONTINUATION = " " * len("next: ")
 
 
@@ -49,11 +46,7 @@ def clock(value: float) -> str:
 
 
 def live_workers_text(live: int, total: int, mini_batches: int = 0) -> str:
-    """Format the number of live workers, as in "3 of 4 workers live".
-
-    If the live workers also compute the batches of missing ones, pass the `mini_batches` per update. The text
-    then adds their load, as in "doing 1.33× the usual work".
-    """
+    """Format "3 of 4 workers live", with their load if they share an update's `mini_batches`."""
     text = f"{live} of {total} workers live"
     return f"{text}, doing {mini_batches / live:.3g}× the usual work" if 0 < live < mini_batches else text
 
@@ -93,10 +86,7 @@ def metrics_text(values: Mapping[str, float]) -> str:
 
 
 def evaluation_text(metrics: Mapping[str, float], evaluated: int | None, iteration: int) -> str:
-    """Format evaluation metrics as one line.
-
-    The iteration at which they were `evaluated` is added if it is known and is not the current `iteration`.
-    """
+    """Format metrics as one line, with the iteration that was `evaluated` if that is an older one."""
     is_older = metrics and evaluated not in (None, iteration)
     return metrics_text(metrics) + (f" (iteration {count(evaluated)})" if is_older else "")
 
@@ -109,10 +99,7 @@ def hang_text(progress: TrainingMetrics) -> str:
 
 
 def explain_hang(progress: TrainingMetrics | None, *, active: bool) -> Iterator[str]:
-    """Yield the lines of `backupsync explain` on why a job is not advancing, such as a hang and its remedy.
-
-    Yields nothing unless `active` says that the job is running.
-    """
+    """Yield the lines of `explain` on why an `active` job is not advancing, and the remedy."""
     if progress and active and (text := hang_text(progress)):
         yield text
         if progress.hang and progress.hang.remedy:
@@ -125,10 +112,7 @@ def rule_text(rule: AppliedRule) -> str:
 
 
 def lost_ratios(time: JobTime | None) -> tuple[float, float]:
-    """Return the fractions of a job's time spent on restarts, and on iterations repeated after a rollback.
-
-    Both are 0 if `time` is None.
-    """
+    """Return the fractions of a job's time spent on restarts, and on repeated iterations."""
     return (0.0, 0.0) if time is None else (time.restart_ratio, time.repeated_ratio)
 
 
@@ -138,11 +122,7 @@ def job_time_lines(
     rule: AppliedRule | None,
     omit: Collection[Finding] = (),
 ) -> Iterator[str]:
-    """Yield lines on where a job's time went, what slowed it, and what replacing slow workers would save.
-
-    `breakdown` is the detailed analysis, whose findings in `omit` are left out; without it, only the totals
-    in `time` are used. `rule`, the job's rule for replacing slow workers, supplies the saving.
-    """
+    """Yield lines on where a job's time went, what slowed it, and what replacing slow workers would save."""
     if breakdown is not None:
         yield from map(printable, breakdown.lines(*lost_ratios(time), omit=omit))
     elif (
@@ -154,21 +134,14 @@ def job_time_lines(
 
 
 def missed_saving_lines(rule: AppliedRule | None) -> Iterator[str]:
-    """Yield a line on the time that replacing slow workers (`stragglers.mode: Enforce`) would have saved.
-
-    Yields nothing if that is unknown or under a second.
-    """
+    """Yield a line on the time that `stragglers.mode: Enforce` would have saved, if any."""
     saving = rule.missed_saving_seconds if rule is not None else None
     if saving is not None and saving >= _MIN_SHOWN_SECONDS:
         yield f"stragglers.mode Enforce would have saved about {clock(round(saving))}"
 
 
 def skipping_fields(progress: TrainingMetrics, backups: int) -> dict[str, str]:
-    """Return the fraction of backward passes that a DDP job's slow workers skipped, and the time saved.
-
-    The result maps labels to formatted values. If the job has no `backups`, it has only the time that one
-    backup worker would have saved, if any. It is empty for other kinds of job.
-    """
+    """Return by label a DDP job's skipped backward passes, and the time that it has or would have saved."""
     if progress.skipped_ratio is None or progress.saved_seconds is None:
         return {}
     saved = f"about {clock(progress.saved_seconds)}" if progress.saved_seconds >= 1 else "under 1 s"
@@ -178,11 +151,7 @@ def skipping_fields(progress: TrainingMetrics, backups: int) -> dict[str, str]:
 
 
 def skipping_text(progress: TrainingMetrics, backups: int) -> str:
-    """Format a DDP job's skipped backward passes and the time that they saved, for a progress line.
-
-    If `backups`, the number of backup workers, is 0, the text has only the time that one would have saved.
-    Returns "" if there is nothing to show.
-    """
+    """Format the `skipping_fields` for a progress line."""
     return "  ".join(f"{label} {text}" for label, text in skipping_fields(progress, backups).items())
 
 
@@ -196,10 +165,7 @@ def fraction_done(status: AggregatorStatus) -> float | None:
 
 
 def with_option(arguments: str, option: str) -> str:
-    """Return the command-line `arguments` of `run` or `submit` with `option` added.
-
-    If they name a script, the option goes first, because everything after the script is passed to it.
-    """
+    """Add `option` to the `arguments` of `run` or `submit`, but before a script, which would get it."""
     script = re.search(r"\.py'?( |$)|(^| )-m ", arguments)
     return f"{option} {arguments}" if script else f"{arguments} {option}"
 
@@ -229,10 +195,7 @@ def age(since: datetime | None, now: datetime) -> str:
 
 
 def without_repeated_ending(message: str, earlier: str, reference: str = "the rest is as above") -> str:
-    """Return `message`, with `reference` in place of a long ending that the message `earlier` has too.
-
-    The ending consists of whole clauses, separated by "; ", such as a cause and its remedy.
-    """
+    """Return `message`, with `reference` in place of the last clauses if `earlier` ends with them too."""
     clauses = message.split("; ")
     for kept in range(1, len(clauses)):
         ending = "; ".join(clauses[kept:])

@@ -26,8 +26,7 @@ class LocalRun(Struct, frozen=True, kw_only=True):
     phase: str
     """The local job's phase, such as Evaluating or Finishing, which is more precise than `Job.state`."""
     aggregator: AggregatorStatus | None
-    """The aggregator's whole status, which has each worker's activity and gradients. None until it has
-    reported one."""
+    """The aggregator's whole status, with each worker's activity; None until it has reported one."""
     waiting_for: str = ""
     """A text on what the job waits for before it can train, such as workers that are loading; else empty."""
 
@@ -42,8 +41,7 @@ class JobDetails(Struct, frozen=True, kw_only=True):
     events: Sequence[Event] = ()
     unattended: Unattended | None = None
     age_warning: str = ""
-    """A warning that the job's status is old, so that its operator may have stopped. Empty if there is no
-    such sign."""
+    """A warning if the job's status is old, so that its operator may have stopped."""
     notes: Sequence[str] = ()
     """Extra lines for the status view about the job's pods or, in a local job, its processes."""
     local: LocalRun | None = None
@@ -56,19 +54,13 @@ class JobDetails(Struct, frozen=True, kw_only=True):
 
     @property
     def breakdown(self) -> TimeBreakdown | None:
-        """The analysis of where the job's time has gone, or None if there is none yet.
-
-        Suggested fixes that come too late or would gain too little are removed.
-        """
+        """Where the job's time has gone, without remedies that come too late or gain too little."""
         measured = self.job.progress.time_breakdown if self.job.progress else None
         return current_breakdown(measured, self.job.ranks, self.job.job_time, has_ended=self.job.finished)
 
     @property
     def metrics(self) -> AggregatorStatus | None:
-        """The job's training progress in the form of the aggregator's status, or None if it has none.
-
-        For a job on a cluster, only the fields that the custom resource's status stores are filled in.
-        """
+        """The job's progress as an aggregator's status. On a cluster, only some fields are filled in."""
         if self.local is not None:
             return self.local.aggregator
         job = self.job

@@ -17,15 +17,11 @@ class Loss(NamedTuple):
     remedy: str = ""
     """How to reduce this lost time; empty if no setting helps, or if particular workers cause it."""
     findings: tuple[Finding, ...] = ()
-    """The entry of the job's time analysis that explains this lost time, if there is one. The entry has no
-    remedy if the problem ended when the job was resumed."""
+    """The finding that explains it, if any. That has no remedy if the problem ended with a resume."""
 
 
 def largest_loss(details: JobDetails) -> Loss | None:
-    """Return what a job has spent the most time on besides computing, such as restarts or communication.
-
-    Returns None if that has taken at most a fifth of the job's time.
-    """
+    """Return what a job has spent the most time on besides computing, if that is over `LARGE_SHARE`."""
     breakdown = details.breakdown
     shares = (details.job.job_time or JobTime()).shares(breakdown)
     del shares["computing"]
@@ -46,11 +42,7 @@ def largest_loss(details: JobDetails) -> Loss | None:
 
 
 def recovery_remedy(details: JobDetails) -> str:
-    """Return a suggested fix if the job's largest cause of lost time is restarts or repeated iterations.
-
-    Returns "" if that cause has taken at most a fifth of the job's time, or is another one. The fixes for
-    other causes are in the findings of the job's time analysis.
-    """
+    """Return the remedy if the `largest_loss` is restarts or repeated iterations, which have no finding."""
     loss = largest_loss(details)
     return "" if loss is None or loss.findings else loss.remedy.replace(" NAME`", "`")
 

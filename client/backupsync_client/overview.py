@@ -25,19 +25,15 @@ from backupsync_client.largest_loss import Loss, largest_loss
 from backupsync_client.relevance import is_about_a_machine
 
 _LONGEST_CAUSE: Final = 234
-"""The default limit on the characters in the "why" line of `explain`. With its label, the line then fills at
-most three rows of 80 columns. `--all` has the whole message."""
+"""With its label, the "why" line then fills at most three rows of 80 columns. `--all` has the rest."""
 _LONGEST_WHY: Final = 2 * _LONGEST_CAUSE + 80
-"""A higher limit on the characters in the "why" line of `explain`. It is enough for a warning with its
-remedy, or for what a waiting job lacks together with its backoff and its last failure."""
+"""Enough for a warning with its remedy, or a waiting job's lack with its backoff and last failure."""
 _SLOWER: Final = "is training more slowly than it could"
 _NOTABLE_SHARE: Final = 0.1
-"""The fraction of a finished job's time that a slowdown must have cost for `explain` to lead with it. A
-smaller one is only listed, because runs vary by about that much."""
+"""A finished job's `explain` does not lead with a smaller slowdown, as runs vary by about that much."""
 _LINK: Final = re.compile(r"\[([^]]+)\]\([^)]+\)")
 _JOB_NAME: Final = re.compile(r"(backupsync [a-z-]+ )?\bNAME\b")
-"""Matches the placeholder NAME in a suggested fix, which is replaced by the job's name. Group 1 matches a
-preceding `backupsync` command, which also needs options such as `--cluster`."""
+"""The placeholder for the job's name in a remedy. Group 1 is a command, which needs options too."""
 _DIFFERENT_REMEDIES: Final[Mapping[str, str]] = {
     reasons.QUEUED: "wait; the job starts when its queue admits it",
     reasons.UNSCHEDULABLE: "it starts once its pods fit; add or free nodes, or correct its requests, "
@@ -61,8 +57,7 @@ _DIFFERENT_REMEDIES: Final[Mapping[str, str]] = {
     reasons.SHRUNK: "the missing workers are replaced; if they stay away, read `backupsync events NAME`",
     reasons.STOPPED: "repeat `backupsync run` with the same arguments to continue",
 }
-"""The fixes that `explain` suggests for some condition reasons, in place of those in the reference
-documentation, which are too long or assume a cluster."""
+"""These replace the reference's remedies, which are too long or assume a cluster."""
 _REMEDIES: Final[Mapping[str, str]] = {
     **{entry.reason: entry.remedy for group in groups.ALL for entry in group.entries},
     **_DIFFERENT_REMEDIES,
@@ -77,8 +72,7 @@ class Answer(NamedTuple):
     why: str
     next_step: str
     covers: tuple[Condition | Finding | Member | Remark, ...] = ()
-    """The conditions, findings, workers and warnings that the opening lines of `explain` fully describe, so
-    that the details below need not repeat them."""
+    """What these lines fully describe, so that the details below need not repeat it."""
     longest_why: int = _LONGEST_CAUSE
 
     @property
@@ -87,20 +81,13 @@ class Answer(NamedTuple):
         return _shorten_cause(self.why, self.longest_why)
 
     def is_repeated_by(self, fact: Condition | Finding | Member | Remark) -> bool:
-        """Whether the opening lines of `explain` fully cover `fact`, so that the details can omit it.
-
-        This is false if the "why" line had to be shortened.
-        """
+        """Whether the opening lines cover `fact` without being shortened, so the details can omit it."""
         is_whole = len(self.why) <= self.longest_why and "\n" not in self.why.strip()
         return is_whole and fact in self.covers
 
 
 def answer_for(details: JobDetails) -> Answer:
-    """Choose the opening lines of `explain` for a job: how it is doing, why, and what comes next.
-
-    They describe whatever is most urgent, from a job that has ended or is blocked down to one that trains
-    normally.
-    """
+    """Describe what is most urgent, from a job that has ended down to one that trains normally."""
     return (
         _retired(details.job)
         or _ended(details)
@@ -128,10 +115,7 @@ def overview(details: JobDetails) -> list[str]:
 
 
 def _shorten_cause(message: str, longest: int) -> str:
-    """Fit a message into one line of at most `longest` characters.
-
-    Whole clauses after the first are left out if that is enough. Otherwise the middle of the line is cut.
-    """
+    """Fit a message into one line, by leaving out clauses after the first, or else cutting its middle."""
     line = first_and_last_line(message)
     if len(line) <= longest:
         return line
@@ -165,11 +149,7 @@ def _from_condition(how: str, condition: Condition) -> Answer:
 
 
 def _from_warnings(how: str, job: Job) -> Answer:
-    """Build the opening lines of `explain` from a job's first warning. `how` describes the job's state.
-
-    A warning's message ends with its remedy. If it has to be cut, the general remedy for its reason is given
-    instead.
-    """
+    """Answer with a job's first warning, and with the general remedy if its own has to be cut off."""
     how = f"{how}, with {format_count(len(job.remarks), 'warning')}"
     warning = job.remarks[0]
     message = " ".join(warning.message.split())
@@ -298,10 +278,7 @@ def _blocked(details: JobDetails) -> Answer | None:
 
 
 def _check_aggregator_pod(job: Job) -> str:
-    """Return the advice for a job whose aggregator pod is not ready: read the events, and check the pod.
-
-    It does not suggest the pod's log, which cannot be read if the pod has not started or its node is down.
-    """
+    """Advise on an aggregator that is not ready. Its log may be unreadable, so that is not suggested."""
     pod = f"the aggregator's pod{on_node(job.aggregator.node)}"
     return f"wait; if this lasts, read `backupsync events NAME`, and check {pod}"
 
@@ -318,11 +295,7 @@ def _waiting_for_room(job: Job, ready: Condition) -> Answer:
 
 
 def _has_lost_pod_to_crash(job: Job) -> bool:
-    """Whether a crash is the likely reason why one of the job's workers has no running pod.
-
-    If any worker has had a disruption (such as a lost node) or an eviction, the missing worker must have
-    crashed recently. Otherwise any earlier crash of it counts.
-    """
+    """Whether a crash is the likely reason why one of the job's workers has no running pod."""
     missing = [worker for worker in job.ranks if worker.phase != "Running"]
     if any(worker.losses or worker.evictions for worker in job.ranks):
         return any(worker.crashes for worker in missing)
@@ -416,10 +389,7 @@ def _slow(details: JobDetails) -> Answer | None:
 
 
 def _from_loss(loss: Loss, job: Job) -> Answer:
-    """Build the opening lines of `explain` for a job's largest cause of lost time.
-
-    If one of the job's warnings is about the same cause, only one of the two remedies is shown.
-    """
+    """Answer with the largest lost time. If a warning has the same cause, only one remedy is shown."""
     causes = {finding.cause for finding in loss.findings}
     answer = Answer(_SLOWER, loss.description, loss.remedy, loss.findings)
     for warning in job.remarks:
@@ -466,11 +436,7 @@ def _describe_slow(slow: Sequence[SlowWorker], node: str) -> str:
 
 
 def _replacement(job: Job, member: Member, slow: SlowWorker | None, remedy: str) -> str:
-    """Return the advice of `explain` on a slow worker: when it will be replaced, or why it will not be.
-
-    `slow` says how long the worker has been slow and how much time it has cost, if that was measured. The
-    text ends with `remedy`, the fix for the cause of its slowness.
-    """
+    """Say when a slow worker will be replaced, or why it will not be, and end with `remedy`."""
     if job.stragglers.get("mode") != StragglerMode.ENFORCE:
         return f"set stragglers.mode to Enforce to have it replaced, or {remedy}"
     if member.decision:

@@ -16,9 +16,7 @@ from backupsync_client.job_types import Condition
 SLOW_VERDICTS: Final = ("Slow", "Straggler", "Recovering")
 """The health states in which a worker counts as slow, so that `explain` reports it by default."""
 _MIN_REMEDY_SHARE: Final = 0.05
-"""The fraction of a job's time below which a slowdown is too minor for a suggested fix, as in the summary of
-an ended job. Healthy workers on a busy machine wait for each other this much, and no setting would help
-them."""
+"""A smaller slowdown gets no remedy. Healthy workers on a busy machine wait this much, and nothing helps."""
 _NORMAL_STATUS: Final = {
     "Suspended": "False",
     "Succeeded": "False",
@@ -42,11 +40,7 @@ _NORMAL_REASONS: Final = (
 
 
 def is_normal(condition: Condition, *, is_local: bool = False) -> bool:
-    """Whether a job's condition is as expected, so that `status` and `explain` hide it by default.
-
-    A condition that this version does not know counts as abnormal. For a job that runs on this machine
-    (`is_local`), it is normal that a parameter shard and its standby copy share a node.
-    """
+    """Whether a condition is as expected, and so hidden by default. An unknown one is not."""
     if condition.type == STALLED:  # it repeats Failed or Accepted, for tools such as Flux
         return True
     if condition.reason in (reasons.SUSPENDING, reasons.SUSPEND_REFUSED):
@@ -59,18 +53,12 @@ def is_normal(condition: Condition, *, is_local: bool = False) -> bool:
 
 
 def is_about_a_machine(finding: Finding) -> bool:
-    """Whether a diagnosed slowdown is blamed on a worker's machine or its network link.
-
-    It may be over by now. Only the time breakdown's `slow_workers` lists the workers that are still slow.
-    """
+    """Whether a slowdown, which may be over by now, is blamed on a worker's machine or its link."""
     return finding.cause in SLOW_MACHINE or finding.cause == "push"
 
 
 def without_minor_remedies(breakdown: TimeBreakdown) -> TimeBreakdown:
-    """Return an ended job's time analysis, without the suggested fixes that would gain too little.
-
-    The fix for a slow machine is always kept.
-    """
+    """Remove the remedies that would gain too little, except those for a slow machine."""
     findings = (
         finding
         if is_about_a_machine(finding) or finding.ratio + finding.hidden_ratio >= _MIN_REMEDY_SHARE
@@ -81,12 +69,7 @@ def without_minor_remedies(breakdown: TimeBreakdown) -> TimeBreakdown:
 
 
 def _without_dwarfed_remedies(breakdown: TimeBreakdown, time: JobTime) -> TimeBreakdown:
-    """Return a job's time analysis, without the suggested fixes for delays that its restarts make minor.
-
-    This concerns the delays that affect all workers. One loses its fix if it takes at least
-    `_MIN_REMEDY_SHARE` of the training time, but less of the total time, which includes restarts and repeated
-    iterations.
-    """
+    """Remove the remedies of common delays that are minor only if restarts and repeated work count."""
     findings = []
     shown_findings = breakdown.scaled_findings(time.restart_ratio, time.repeated_ratio)
     for finding, shown in zip(breakdown.findings, shown_findings, strict=True):
@@ -103,12 +86,7 @@ def current_breakdown(
     *,
     has_ended: bool = False,
 ) -> TimeBreakdown | None:
-    """Return the analysis of where a job's time went, as it should be shown to the user.
-
-    Suggested fixes are removed if they would gain too little, or come too late, as for a worker that has been
-    replaced. More of them are removed once the job `has_ended`. Waiting that is attributed to neither a
-    worker nor a cause is left out, because every job has some.
-    """
+    """Return `breakdown` as the user sees it, without remedies that gain too little or come too late."""
     if breakdown is None:
         return None
     if time is not None:
@@ -128,6 +106,7 @@ def current_breakdown(
             findings.append(structs.replace(finding, message=message, remedy=""))
         elif has_ended and finding.remedy == CAUSES["compute"].remedy:
             findings.append(structs.replace(finding, remedy=""))
+        # Waiting with neither a worker nor a cause is left out, because every job has some.
         elif finding.ranks or finding.remedy or finding.cause != "unknown":
             findings.append(finding)
     return structs.replace(breakdown, findings=tuple(findings))

@@ -33,10 +33,7 @@ def retired_replica(labels: Mapping[str, str]) -> ReplicaId | None:
 
 
 def as_ddp_job(job: BackupSyncJob, document: Mapping[str, Any]) -> BackupSyncJob:
-    """Return a DDP job whose worker 0 has the volumes, user and nodes of the chief of `job`.
-
-    It says where the files are, and which pod can mount them. `document` is the Kubernetes object of `job`.
-    """
+    """Return a DDP job whose worker 0 has the volumes, user and nodes of the chief in `document`."""
     inherited = value_at(document, "spec", "worker", "template", "spec") or {}
     own = value_at(document, "spec", RETIRED_ROLE, "template", "spec") or {}
     inherited_container = _container(inherited, "worker")
@@ -56,6 +53,5 @@ def _container(pod: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 
 def _merged(inherited: Mapping[str, Any], own: Mapping[str, Any], field: str, key: str) -> list[Any]:
-    """Return the items of both lists `field`. Of two items with the same `key`, that of `own` is kept."""
     items = (*(inherited.get(field) or ()), *(own.get(field) or ()))
     return list({item.get(key): item for item in items}.values())

@@ -32,18 +32,14 @@ from backupsync_client.status_view import (
 )
 
 MAX_ROWS: Final = 40
-"""The default limit on the lines that a job's status uses for its tables of workers and shards. A live view
-uses the terminal's height instead."""
+"""The default limit on the lines of workers and shards. A live view uses the terminal's height."""
 _SHARD_TABLE_LINES: Final = 2
 """The lines that the status's table of shards needs besides its rows: its heading and a blank line."""
 _COUNTERS: Final = ("crashes_total", "losses", "evictions", "restarts")
 
 
 def render_status(details: JobDetails, rows: int = MAX_ROWS) -> RenderableType:
-    """Render a job's progress, where its time has gone, and whatever needs attention.
-
-    The tables of workers and shards take about `rows` lines at most.
-    """
+    """Render a job's progress, where its time has gone, and whatever needs attention."""
     job = details.job
     local = details.local
     workers = local.aggregator.members if local is not None and local.aggregator else job.ranks
@@ -130,10 +126,7 @@ def _local_title(title: Title, details: JobDetails) -> Text:
 
 
 def _worker_rows(details: JobDetails, rows: int) -> list[WorkerRow]:
-    """Return a row for each worker, for the table in a job's status.
-
-    If a cluster job has more workers than the `rows` that fit, those whose pods are not running come first.
-    """
+    """Return the workers' rows. If more than `rows` are on a cluster, those not running come first."""
     workers = list(details.job.ranks)
     if details.local is not None and details.local.aggregator is not None:
         return _process_rows(details.local.aggregator, {worker.rank for worker in workers if worker.slow})
@@ -145,11 +138,7 @@ def _worker_rows(details: JobDetails, rows: int) -> list[WorkerRow]:
 
 
 def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[WorkerRow]:
-    """Return the rows of a local job's worker table, from the aggregator's status, ordered by rank.
-
-    Except in a DDP job, a replaced worker has a row only until it has a successor. The ranks in `stragglers`
-    are marked as slow, and so are the workers that the aggregator finds slow.
-    """
+    """Return the rows of a local job's workers by rank, with the `stragglers` marked as slow."""
     slow_workers = status.time_breakdown.slow_workers if status.time_breakdown else ()
     slow_by_attempt = {(worker.rank, worker.attempt): worker for worker in slow_workers}
     rows = []
@@ -164,11 +153,7 @@ def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[Worker
 
 
 def _with_replaced_workers_merged(rows: list[WorkerRow]) -> list[WorkerRow]:
-    """Return the worker table's rows, with each replaced worker merged into its successor's row.
-
-    Their gradient counts are added up. `rows` must be sorted by rank, and within a rank from the oldest
-    worker to the newest.
-    """
+    """Add each replaced worker's counts to its successor's row. `rows` are by rank and attempt."""
     merged: list[WorkerRow] = []
     for row in rows:
         if not (merged and merged[-1].rank == row.rank and merged[-1].state == "Fenced"):

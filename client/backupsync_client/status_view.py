@@ -54,14 +54,11 @@ PHASE_STYLES: Final = {
 _FLOW_GAP: Final = 3
 _BAD: Final = (("Failed", "True"), ("Accepted", "False"))
 _LASTING_REASONS: Final = (reasons.COPIES_ON_ONE_NODE, reasons.NOT_CONFIGURED)
-"""Condition reasons that even a healthy job keeps, on a small cluster or without Prometheus. The status
-shortens their messages to one line."""
+"""Even a healthy job keeps these, on a small cluster or without Prometheus, so they get one line."""
 _LASTING_MESSAGE_LENGTH: Final = 40
-"""The characters to which the status shortens the message of a harmless, permanent condition, so that it fits
-beside the condition in 80 columns."""
+"""Such a message then fits beside its condition in 80 columns."""
 _NARROW: Final = 80
-"""In a terminal with fewer columns than this, the status prints each condition's message below it instead of
-beside it, and omits the workers' "time lost" column."""
+"""With fewer columns, a condition's message goes below it, and "time lost" is omitted."""
 _WIDE: Final = 110
 """The terminal width from which a local job's worker table has room for the column "time lost"."""
 
@@ -69,11 +66,9 @@ _WIDE: Final = 110
 class _ReplicaRow(msgspec.Struct, frozen=True, kw_only=True):
     attempt: int
     state: str | None = None
-    """The worker's or shard's state as the aggregator reports it, such as Live or Lost. None or empty if the
-    row has no such report, as when it describes a worker's pod."""
+    """The state that the aggregator reports, such as Live; None or empty if the row describes a pod."""
     phase: str = ""
-    """The phase of the worker's or shard's pod, such as Running. For a worker's process, it is what that
-    process is doing at the moment."""
+    """The pod's phase, or what a worker's process is doing at the moment."""
     node: str = ""
     slow: bool = False
     crashes_total: int = 0
@@ -125,8 +120,7 @@ class _Column(NamedTuple, Generic[_Row]):
     min_width: int = 0
     """The column is hidden in a terminal narrower than this."""
     rare: bool = False
-    """Whether the column appears only for some jobs. If it is shown, its width is subtracted from the
-    terminal's before the other columns' `min_width` is checked."""
+    """Whether only some jobs have it. Its width is subtracted before the others' `min_width` is checked."""
     shrinks: bool = False
     """Whether this column is truncated first if the table is too wide."""
 
@@ -350,10 +344,7 @@ class Title(NamedTuple):
     shards: int | None
 
     def render(self, live: int | None, desired: int) -> Text:
-        """Render the first line of a job's status. It says that `live` of `desired` workers are live.
-
-        That part is left out if `live` is None.
-        """
+        """Render the line, with how many of `desired` workers are `live` unless that is None."""
         sizes = f"{self.workers} workers" if self.mode == "Async" else f"N={self.workers} b={self.backups}"
         if self.local_steps > 1:
             sizes += f" localSteps={self.local_steps}"
@@ -366,10 +357,7 @@ class Title(NamedTuple):
 
 
 def progress_bar(status: AggregatorStatus, *, is_rate_known: bool) -> RenderableType:
-    """Render the progress bar with the iteration and, if they are known, the rate and remaining time.
-
-    `is_rate_known` is False if the job has stopped or its aggregator is silent, so that `status` is stale.
-    """
+    """Render the progress bar with the iteration and, if they are known, the rate and remaining time."""
     share = fraction_done(status)
     bar = Table.grid(padding=(0, 1), expand=True)
     bar.add_column(ratio=1)
@@ -414,10 +402,7 @@ def metrics_line(status: AggregatorStatus) -> RenderableType:
 
 
 def hang_lines(status: AggregatorStatus, *, active: bool) -> list[Text]:
-    """Render why a job is not advancing, such as a hang and its suggested fix.
-
-    Returns [] if the job is advancing, or if it no longer runs (`active` is False).
-    """
+    """Render why an `active` job is not advancing, such as a hang and its remedy."""
     text = hang_text(status) if active else ""
     if not text:
         return []
@@ -429,11 +414,9 @@ def hang_lines(status: AggregatorStatus, *, active: bool) -> list[Text]:
 def render_job_time(
     time: JobTime | None, breakdown: TimeBreakdown | None, rule: AppliedRule | None, remedy: str = ""
 ) -> list[RenderableType]:
-    """Render where a job's time has gone, followed by the diagnosed slowdowns and their fixes.
+    """Render where a job's time has gone, and the findings with their remedies.
 
-    `time` has the totals, and `breakdown` the diagnosis. `rule`, the job's rule for replacing slow workers,
-    supplies the time that replacing them would have saved. `remedy` is an extra fix to show, for a large
-    cause of lost time that the diagnosis does not cover, such as restarts.
+    `remedy` is for a large cause of lost time that has no finding, such as restarts.
     """
     if breakdown is None or not breakdown.findings:
         lines = [Text(line) for line in job_time_lines(time, breakdown, rule)]
@@ -489,19 +472,14 @@ class WrappedFields:
 
 @dataclass(frozen=True)
 class ConditionLines:
-    """Renders a job's abnormal conditions for its status.
-
-    The Ready condition of a training job is shown too, unless all of its workers are live and training.
-    """
+    """Renders a job's abnormal conditions, and Ready unless all workers train."""
 
     conditions: Sequence[Condition]
     suspending: bool = False
-    """Whether the job's suspension has been requested. The status then shows the condition Suspended even
-    while it is False."""
+    """Whether a suspension was requested. The condition Suspended is then shown even while False."""
     is_local: bool = False
     all_train: bool = False
-    """Whether all workers are live and training. The Ready condition is then hidden, because the status's
-    first line says the same."""
+    """Whether all workers are live and training, which the status's first line already says."""
 
     def _is_shown(self, condition: Condition) -> bool:
         if condition.reason == reasons.TRAINING:

@@ -13,9 +13,7 @@ from backupsync.stragglers.detection import detection_latency, window_length, wi
 from backupsync.waiting.slow_workers import LASTING_SECONDS
 
 _SAMPLES_MARGIN: Final = 2
-"""`explain` warns if a worker's expected mini-batches per measurement window of straggler detection are fewer
-than this many times the required `stragglers.window.samples`. Many windows then have too few, and are
-ignored."""
+"""Below this multiple of `window.samples` mini-batches, many windows have too few and are ignored."""
 STRAGGLER_EVENTS: Final = (
     reasons.SPLIT_CHANGED,
     reasons.STRAGGLER_DETECTED,
@@ -51,11 +49,7 @@ class RankHealth(NamedTuple):
 
 
 def describe_break_even(settings: StragglerSpec, total: int, price: float, *, paused: bool) -> Iterator[str]:
-    """Yield a line for `backupsync explain` on `stragglers.mode`, and when replacing a slow worker pays.
-
-    `total` is the number of workers, and `price` the seconds of training that a replacement costs, or 0 if
-    unknown. `paused` means that an annotation on the job has paused the handling of stragglers.
-    """
+    """Yield a line on the mode, and on when a replacement pays; its `price` is 0 if unknown."""
     mode = _describe_mode(settings, paused=paused)
     if not can_detect(settings, total, StragglerRule.BREAK_EVEN):
         yield f"stragglers: {mode}; detection is off, because the job has only one worker"
@@ -76,11 +70,7 @@ def _describe_mode(settings: StragglerSpec, *, paused: bool) -> str:
 def describe_detection(
     settings: StragglerSpec, workers: int, backups: int, iterations_per_second: float, *, paused: bool
 ) -> Iterator[str]:
-    """Yield lines for `backupsync explain` on how, and how fast, the rule Threshold detects slow workers.
-
-    `iterations_per_second` is 0 if it is unknown. `paused` means that an annotation on the job has paused the
-    handling of stragglers.
-    """
+    """Yield lines on how the rule Threshold detects slow workers, and how fast if the rate is not 0."""
     limits = _describe_limits(settings, backups, iterations_per_second, paused=paused)
     yield next(limits)  # the mode and the windows, which are shown even if detection is off
     if not can_detect(settings, workers + backups):
@@ -133,10 +123,7 @@ def _describe_peers(settings: StragglerSpec, total: int) -> Iterator[str]:
 
 
 def _describe_samples(settings: StragglerSpec, iterations_per_second: float) -> Iterator[str]:
-    """Yield a warning if workers complete too few mini-batches for straggler detection to compare them.
-
-    Step times are compared over periods (`stragglers.window`), and one with too few mini-batches is ignored.
-    """
+    """Yield a warning if workers complete too few mini-batches per window to be compared."""
     iterations = float(settings.window.iterations)
     if math.isfinite(iterations_per_second) and iterations_per_second > 0:
         iterations = max(iterations, settings.window.seconds * iterations_per_second)

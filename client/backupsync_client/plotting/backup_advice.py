@@ -13,19 +13,12 @@ if TYPE_CHECKING:
 
 
 def plot(advice: "Advice", out: Path, marked: "Split | None" = None) -> None:
-    """Plot the predicted speed for each number of backup workers to `out` (png, svg or pdf).
-
-    `marked` is the split into workers and backups to highlight, by default the best one. Raises PlotError if
-    `out` has another extension or cannot be written.
-    """
+    """Save the figure of `draw` to `out` (png, svg or pdf). Raises PlotError."""
     save_figure(draw(advice, marked), out)
 
 
 def draw(advice: "Advice", marked: "Split | None" = None) -> Figure:
-    """Return a figure of the iteration time and training speed for each split into workers and backups.
-
-    The split `marked` is highlighted, or else the best one.
-    """
+    """Draw the iteration time and speed of each split, and highlight `marked` or else the best one."""
     figure = Figure(figsize=(12, 4.5), layout="constrained")
     time, speed = figure.subplots(1, 2)
     required = [split.workers for split in advice.divisions]

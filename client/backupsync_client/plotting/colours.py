@@ -18,8 +18,7 @@ PART_COLOURS: Final = {
     "restarts": "#B0245A",
     "repeated_work": "#A0785A",
 }
-"""The colour, in plots and dashboards, of each activity that a job's time is divided into, such as computing
-or restarts. The keys are those of `backupsync.waiting.time_shares.PARTS`."""
+"""The colour of each part of a job's time, by the keys of `backupsync.waiting.time_shares.PARTS`."""
 CAUSE_COLOURS: Final = {
     "compute": "#E5383B",
     "contention": "#F29A76",

@@ -26,8 +26,7 @@ from backupsync_client.plotting.report_panels import metric_panel
 from backupsync_client.plotting.waiting_panel import shares_of, time_shares
 
 _LONG: Final = 5
-"""In a resumed run's plot, a gap between two points must be more than this many times the median gap to count
-as a pause. Pauses, at most one for each resume, are cut from the time axis."""
+"""A gap between two points counts as a pause above this multiple of the median gap."""
 _COLUMNS: Final = 6
 """The columns of the figure's grid, which can be divided among one, two or three panels."""
 _MISSING_GLYPH: Final = re.compile(r"Glyph (\d+) .* missing from")
@@ -38,10 +37,7 @@ COLOURS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E
 
 
 def without_pauses(report: Report) -> Report:
-    """Return the report with the time between a job's stops and resumes cut from its time axis.
-
-    The pauses are taken to be the unusually long gaps between points, at most one for each resume.
-    """
+    """Cut the time between stops and resumes, taken to be the unusually long gaps, from the report."""
     gaps = [(b.wall_seconds - a.wall_seconds, a.wall_seconds) for a, b in pairwise(report.curve)]
     if not report.resumes or not gaps:
         return report
@@ -91,10 +87,7 @@ def plot(reports: Sequence[Report], out: Path, names: Sequence[str] = ()) -> str
 
 
 def save_figure(figure: Figure, out: Path) -> str:
-    """Save the figure in the format of the file extension, and return the characters that its font lacks.
-
-    Control characters are drawn as escapes. Raises PlotError.
-    """
+    """Save the figure, and return the characters that its font lacks. Raises PlotError."""
     check_format(out)
     for text in figure.findobj(Text):
         text.set_text(printable_lines(text.get_text()))
@@ -121,10 +114,7 @@ def check_format(out: Path) -> None:
 
 
 def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
-    """Return the figure that compares these run reports. Each metric in `names` gets an extra panel.
-
-    It does not use pyplot's global state.
-    """
+    """Draw the reports, with an extra panel for each metric in `names`, without pyplot's global state."""
     runs = [
         report_panels.PlottedRun(without_pauses(report), COLOURS[index])
         for index, report in enumerate(reports)

@@ -18,8 +18,7 @@ from backupsync_client import formatting
 from backupsync_client.formatting import seconds
 
 _FAR: Final = 3
-"""An iteration time above this multiple of the 90th percentile is an outlier, and is left off the plot's
-axis."""
+"""An iteration time above this multiple of the 90th percentile is left off the axis as an outlier."""
 SUMMARY_ROWS: Final = (
     "iteration p50", "iteration p99", "slowdown by overhead", "iterations redistributed",
     "wall time", "examples / s", "dropped", "refused", "mini-batches applied",
@@ -28,11 +27,9 @@ SUMMARY_ROWS: Final = (
 MAX_MARKED_POINTS: Final = 60
 """A curve with at most this many points gets a marker at each one. A longer curve is only a line."""
 _FLATTENS: Final = 20
-"""A plot of positive values switches to a log scale if its highest value is at least this many times the
-lowest of its curves' medians. A linear scale would flatten that curve."""
+"""A linear scale would flatten a curve whose median is this many times below the plot's highest value."""
 _DIVERGED: Final = 1e6
-"""A curve that exceeds this multiple of the highest starting value counts as diverged. It runs off the top of
-the plot, because it would flatten the other curves even on a log scale."""
+"""Above this multiple of the highest starting value, a curve would flatten the rest even on a log scale."""
 _HEADER_WIDTH: Final = 51
 """The characters that the names of all runs together may take in the header of the plot's summary table."""
 
@@ -54,18 +51,12 @@ def time_unit(longest: float) -> TimeUnit:
 
 
 def axis_limit(quantiles: Sequence[float]) -> float:
-    """Return where the axis of iteration times should end: at the highest percentile that is no outlier.
-
-    `quantiles` has the percentiles 0 to 100, in seconds.
-    """
+    """Return the highest of the percentiles 0 to 100 of the iteration time that is no outlier."""
     return max(seconds for seconds in quantiles if seconds <= _FAR * quantiles[90])
 
 
 def outlier_label(quantiles: Sequence[float], end: float) -> str:
-    """Return a legend label for the iterations that are off the axis, which ends at `end` seconds; or "".
-
-    `quantiles` has the percentiles 0 to 100 of the iteration time.
-    """
+    """Return a legend label for the percentiles beyond the axis's `end`; or ""."""
     slowest = sum(seconds > end for seconds in quantiles)
     return f"off the axis: slowest {slowest}%, up to {formatting.seconds(quantiles[-1])}" if slowest else ""
 
@@ -125,10 +116,7 @@ def legend_entry(run: PlottedRun) -> Patch:
 
 
 def iteration_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot the cumulative distribution of each run's iteration time, without its outliers.
-
-    For a run with injected delays, a dashed curve shows the times that those delays alone would give.
-    """
+    """Plot the distribution of iteration times, and dashed what injected delays alone would give."""
     shares = [i / 100 for i in range(101)]
     started = [run for run in runs if run.report.iteration_quantiles]
     end = 1.05 * max((axis_limit(run.report.iteration_quantiles) for run in started), default=0.0)
@@ -162,10 +150,7 @@ def iteration_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
 
 
 def arrivals(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot when the k-th gradient of an iteration arrives, as the median and the p10-p90 range for each k.
-
-    Markers are hollow for the gradients beyond the number that an update needs.
-    """
+    """Plot when an iteration's k-th gradient arrives, with hollow markers beyond the N-th."""
     shown = [run for run in runs if run.report.arrivals]
     unit = time_unit(max((arrival.p90 for run in shown for arrival in run.report.arrivals), default=0.0))
     for index, run in enumerate(shown):
@@ -229,10 +214,7 @@ def losses(axes: Axes, runs: Sequence[PlottedRun]) -> None:
 
 
 def evaluations(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot over time one evaluation metric that the runs have in common.
-
-    If there is none, a metric that their training code has logged is plotted instead.
-    """
+    """Plot one evaluation metric that the runs have in common over time, or else a logged one."""
     evaluated = [_series(run.report.evaluations) for run in runs]
     logged = [_series(run.report.logged) for run in runs]
     for kind, series in (("evaluated", evaluated), ("logged", logged)):
@@ -257,10 +239,7 @@ def evaluations(axes: Axes, runs: Sequence[PlottedRun]) -> None:
 
 
 def outcomes(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot each rank's accepted, dropped (late) and refused (invalid) gradients as stacked bars.
-
-    For a DDP run, the bars are the computed and the skipped backward passes.
-    """
+    """Plot the outcomes of each rank's gradients, or a DDP run's computed and skipped passes."""
     width = 0.8 / len(runs)
     highest = 1
     for index, run in enumerate(runs):
@@ -421,10 +400,7 @@ def metric_names(reports: Sequence[Report]) -> list[str]:
 
 
 def metric_title(name: str) -> str:
-    """Return a panel's title for a metric, such as "Learning rate" for `train/learning_rate`.
-
-    A name that the user's program chose keeps its spelling, as in "Evaluation: top_1".
-    """
+    """Return a title such as "Learning rate". A name that the program chose keeps its spelling."""
     kind, _, metric = name.partition("/")
     if kind != "train":
         return f"{kind.capitalize()}: {metric}"

@@ -14,17 +14,13 @@ if TYPE_CHECKING:
     from backupsync_client.simulate import Comparison, RuleResult
 
 BASELINES: Final = ("oracle", "none")
-"""The simulated rules that the plot does not draw as competitors: a perfect detector ("oracle") and no
-detection ("none"). They serve only as bounds."""
+"""These rules are not drawn as competitors, and serve only as bounds."""
 _LINEAR_UP_TO: Final = 0.1
-"""The plot's axis of false positives per 10,000 worker-iterations is linear up to this value, so that it can
-show zero, and logarithmic above."""
+"""The axis of false positives is linear up to here, so that it can show zero, and logarithmic above."""
 _LABEL_COLUMNS: Final = 48
-"""The characters per line at which a scenario's description is wrapped in the plot. The longest description
-then takes two lines."""
+"""The longest description of a scenario then takes two lines."""
 MIN_SAVING: Final = 0.005
-"""The fraction of a job's time that a perfect straggler detector must save in a scenario for the scenario to
-appear in the plot of time saved."""
+"""A scenario is in the plot of time saved only if the oracle saves this fraction of its time."""
 
 
 def plot(result: "Comparison", out: Path) -> None:
@@ -47,11 +43,7 @@ def draw(result: "Comparison") -> Figure:
 
 
 def rule_label(result: "Comparison", rule: str) -> str:
-    """Return the label of a simulated straggler rule in the plot, which is usually the rule's name.
-
-    The name "ours" stands for the simulated BackupSync rule. Its label is whichever of "break-even" and
-    "threshold" is not among the other rules, or "BackupSync" if neither is among them.
-    """
+    """Return a rule's name. "ours" becomes whichever of BackupSync's two is not among the others."""
     if rule != "ours":
         return rule
     if "threshold" in result.rules:

@@ -60,10 +60,7 @@ def shares_of(runs: Sequence[PlottedRun]) -> list[Share]:
 
 
 def time_shares(axes: Axes, shares: Sequence[Share]) -> None:
-    """Plot where the training time went, as horizontal bars.
-
-    Activities such as computing get thick bars, and the diagnosed slowdowns that explain them get thin ones.
-    """
+    """Plot thick bars for the activities, and thin ones for the findings that explain them."""
     top = 0.0
     for share in shares:
         thickness = 0.16 if share.is_finding else 0.33

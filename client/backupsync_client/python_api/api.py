@@ -118,11 +118,7 @@ def run(
 
 
 def _read(job: Any, changes: Overrides) -> tuple[Path, BackupSyncJob]:
-    """Parse the `job` argument of `backupsync.run`, and return a manifest path and the job with `changes`.
-
-    The program is looked up next to that path. For a job that is not a file, it is a made-up one in the
-    working directory.
-    """
+    """Return the path next to which the program is looked up, made up if need be, and the job."""
     if isinstance(job, str | os.PathLike):
         return Path(job), load_manifest(Path(job), changes)
     document = _document_of(job) if isinstance(job, BackupSyncJob) else _plain(job)

@@ -27,10 +27,7 @@ class RunRequest(NamedTuple):
 
 
 def serve(pipe: Connection) -> None:
-    """Run one job in the subprocess of `backupsync.run`, which sends the job through `pipe`.
-
-    Snapshots of its progress and its events are sent back, and then the result or an error message.
-    """
+    """Receive a job through `pipe`, and send back snapshots, events, and the result or an error."""
     request, paths = pipe.recv()
     sys.path += [path for path in paths if path not in sys.path]  # workers import what the caller can
     directory = JobDirectory(request.state, request.job.metadata.name)

@@ -17,11 +17,7 @@ _WIDTH: Final = 96
 
 
 def default_progress(spec: JobSpec | None = None) -> Observer:
-    """Return the progress display that suits the caller: notebook, terminal or log.
-
-    If `spec` is that of a DDP job, a terminal gets plain log lines too, because its script may draw its own
-    progress bars.
-    """
+    """Return the display for a notebook, terminal or log. A DDP script may draw its own progress bars."""
     if LiteralConsole().is_jupyter:
         return NotebookProgress()
     redraws = sys.stderr.isatty() and not (spec and spec.is_ddp)

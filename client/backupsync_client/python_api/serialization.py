@@ -40,18 +40,13 @@ _NON_USER_PACKAGES: Final = {
     *("backupsync_operator", "backupsync_worker"),
 }
 _LARGEST_VALUE_BYTES: Final = 128 << 20
-"""The largest pickle of an attribute that is offered to the workers. The caller cannot know which values it
-has assigned, so every run writes them all, and that must not take long."""
+"""The caller cannot know which values it has assigned, so every run writes them all, and must be quick."""
 _imported: dict[str, tuple[object, int]] = {}
-"""A cache for detecting edited source files: by module name, the module's `__spec__` and the mtime that its
-file had when it was imported."""
+"""By name, a module's `__spec__` and the mtime that its file had when it was imported."""
 
 
 def entrypoint_of(program: type) -> str:
-    """Return the `module:Class` name under which workers import the pickled class `program`.
-
-    Raises ProgramError if `program` is not a class.
-    """
+    """Return the `module:Class` under which workers import the pickled class. Raises ProgramError."""
     if not isinstance(program, type):
         raise ProgramError(
             f"program = {program!r}: is not a class, but each worker must create its own instance; pass the "
@@ -110,11 +105,9 @@ class _ValueFile:
 
 
 def _classes_and_modules_of(program: type) -> list[object]:
-    """Return a program's class, its base classes and their modules.
+    """Return the user's classes in a program's MRO that workers import again, and their modules.
 
-    The classes of torch, BackupSync and the standard library are left out. So are those that are pickled by
-    value, as from a notebook. Workers import the others again, and so would miss what the caller of
-    `backupsync.run` has assigned to them.
+    Workers would miss what the caller has assigned to them, unlike to a class that is pickled by value.
     """
     classes = [
         kind for kind in program.__mro__ if _package(kind.__module__) not in {*_NON_USER_PACKAGES, "torch"}
@@ -186,10 +179,7 @@ def _attributes(
 
 
 def _is_defined_in(owner: Any, value: Any) -> bool:
-    """Whether `value` is a property or a wrapped method from the body of the class `owner`.
-
-    Workers have it anyway, and its pickle would include all the variables that it uses.
-    """
+    """Whether `value` is from the body of `owner`. Workers have it, and its pickle could be large."""
     holders = {property: "fget", cached_property: "func", classmethod: "__func__", staticmethod: "__func__"}
     function = getattr(value, holders[type(value)]) if type(value) in holders else None
     return isfunction(function) and function.__qualname__.rpartition(".")[0] == getattr(
@@ -198,11 +188,7 @@ def _is_defined_in(owner: Any, value: Any) -> bool:
 
 
 def _classes(holder: Any, module: str, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], type]]:
-    """Yield (path, class) for the classes defined in `holder`, a module or class, including nested ones.
-
-    A path has the attribute names that lead from the module named `module` to the class. `path` is that of
-    `holder`.
-    """
+    """Yield the classes defined in `holder`, also nested ones, with their attribute paths in `module`."""
     for name, value in list(vars(holder).items()):
         inside = (*path, name)
         is_class = issubclass(type(value), type)
@@ -219,10 +205,7 @@ def _is_model_or_data(owner: Any) -> bool:
 
 
 def _state_of(module: ModuleType) -> set[str]:
-    """Return the names of a module's private variables, and of those that its functions set with `global`.
-
-    These are not sent to workers, where a value such as `_ready = True` would skip the module's setup.
-    """
+    """Return the private and `global` variables. In a worker, `_ready = True` would skip the setup."""
     functions = [v for v in vars(module).values() if isfunction(v) and v.__globals__ is vars(module)]
     stored = set()
     for function in functions:
