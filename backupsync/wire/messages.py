@@ -15,7 +15,7 @@ from backupsync.busy_threads import ThreadLoad
 from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES
 
-PROTOCOL: Final = 23
+PROTOCOL: Final = 24
 """The version of the messages between all processes of a job: the aggregator, workers, shards and DDP ranks.
 Any change of a message needs a new one."""
 
@@ -435,8 +435,10 @@ class Chunk(Message, tag="chunk", frozen=True):
     ticket: Index
     offset: Index
     pieces: Annotated[tuple[Annotated[int, Meta(ge=1, le=2**62)], ...], Meta(max_length=100_000)] = ()
-    """With Int8 compression, the number of elements in each piece of the chunk that was quantized separately,
-    so that no two tensors share a scale."""
+    """The number of elements in each piece of the chunk that was narrowed or quantized separately."""
+    narrowed: tuple[bool, ...] = ()
+    """For each piece, whether its float32 values are sent as bfloat16, which holds them exactly. Empty if
+    none is."""
 
 
 class Timing(Struct, frozen=True, forbid_unknown_fields=True):

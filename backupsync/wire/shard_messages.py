@@ -65,6 +65,8 @@ class GradientChunk(Message, tag="gradient-chunk", frozen=True):
     """How many elements of this gradient the shard receives in total, over all chunks."""
     pieces: Annotated[tuple[Annotated[int, Meta(ge=1, le=2**62)], ...], Meta(min_length=1)]
     """How many of the payload's elements belong to each tensor, in order."""
+    narrowed: tuple[bool, ...] = ()
+    """As in `Chunk`."""
 
 
 class MeanPiece(Message, tag="mean-piece", frozen=True):

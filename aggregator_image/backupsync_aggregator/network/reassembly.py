@@ -45,8 +45,12 @@ class Assembly:
 
         Raises Rejected for a payload of None, a wrong offset or size, or a duplicate.
         """
-        if payload is None:
-            raise Rejected(RefusalCode.MALFORMED, "the worker sent a tensor chunk without any data")
+        data = require_payload(payload)
+        self.register(offset, len(data))
+        self._arrived[offset] = self._keep(offset, data)
+
+    def register(self, offset: int, length: int) -> None:
+        """Check and count a chunk of `length` bytes as `put` does, for a caller that keeps it itself."""
         size = self._sizes.get(offset)
         if size is None:
             detail = (
@@ -54,12 +58,12 @@ class Assembly:
                 f"expected chunks ({self.total} bytes) starts there"
             )
             raise Rejected(RefusalCode.MALFORMED, detail)
-        if len(payload) != size:
-            detail = f"the tensor chunk at offset {offset} has {len(payload)} bytes, but must have {size}"
+        if length != size:
+            detail = f"the tensor chunk at offset {offset} has {length} bytes, but must have {size}"
             raise Rejected(RefusalCode.MALFORMED, detail)
         if offset in self._arrived:
             raise Rejected(RefusalCode.MALFORMED, f"the tensor chunk at offset {offset} was sent twice")
-        self._arrived[offset] = self._keep(offset, payload)
+        self._arrived[offset] = b""
 
     def joined(self) -> Buffer:
         """Return all chunks concatenated in order of offset. Call this only once all have arrived."""
@@ -99,6 +103,13 @@ def _spooling() -> Iterator[None]:
             f"the aggregator cannot write the initial parameters to TMPDIR: {error.strerror or error}; with "
             "spec.aggregation.shards it needs space there for one copy of the model"
         ) from error
+
+
+def require_payload(payload: Buffer | None) -> Buffer:
+    """Return a chunk's payload. Raises Rejected if it has none."""
+    if payload is None:
+        raise Rejected(RefusalCode.MALFORMED, "the worker sent a tensor chunk without any data")
+    return payload
 
 
 def detached(payload: Buffer) -> Buffer:

@@ -14,11 +14,9 @@ from backupsync.wire import shard_messages as shard
 from backupsync.wire.auth import attach_proof, matches
 from backupsync.wire.frames import Buffer, Rejected, decode, encode, largest_message
 from backupsync.wire.messages import Leave, ParameterOrder, RefusalCode, Refused
-from backupsync.wire.quantization import decode_gradient
-from backupsync_aggregator.network.reassembly import detached
+from backupsync_aggregator.network.gradient_chunks import decode_chunk
 from backupsync_aggregator.network.transport import Link, Part, PeerUnreachable
 from backupsync_aggregator.store.incoming_gradients import all_finite
-from backupsync_aggregator.tensors.flat_storage import DTYPES
 
 _BURST: Final = 64
 """The most messages from workers that a shard handles in a row before it checks for the aggregator's
@@ -178,12 +176,8 @@ class WorkerServer:
             return
         if chunk.serial <= self._attached[route].discarded:
             return
-        wire = self._wire()
-        try:
-            data = decode_gradient(wire, payload, chunk.pieces)
-        except ValueError as error:
-            raise Rejected(RefusalCode.MALFORMED, str(error)) from error
-        values = torch.frombuffer(detached(data), dtype=DTYPES[wire.gradient_dtype])
+        data, dtype = decode_chunk(self._wire(), chunk, payload)
+        values = torch.frombuffer(data, dtype=dtype)
         if chunk.serial not in self._gradients:
             self._gradients[chunk.serial] = _Gradient(chunk.total)
         gradient = self._gradients[chunk.serial]

@@ -5,7 +5,7 @@ COMMIT until it assigns the worker's next ticket.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Final
@@ -17,10 +17,10 @@ from backupsync.spec import WireSpec
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.frames import Buffer, Rejected, largest_message
 from backupsync.wire.messages import Buffers, Chunk, Commit, RefusalCode, TensorEntry
-from backupsync.wire.quantization import decode_gradient
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
-from backupsync_aggregator.network.reassembly import Assembly, GradientLayout
+from backupsync_aggregator.network.gradient_chunks import decode_chunk
+from backupsync_aggregator.network.reassembly import Assembly, GradientLayout, require_payload
 from backupsync_aggregator.round.events import GradientResent, MemberId
 from backupsync_aggregator.tensors.buffer_mean import BufferState
 from backupsync_aggregator.tensors.gradient_mean import LayoutConverter
@@ -39,6 +39,8 @@ class IncomingGradient:
     assembly: Assembly
     memory: SharedMemory | None
     """Shared memory that the worker may write the gradient to; None if the worker sends it."""
+    chunks: dict[int, torch.Tensor] = field(default_factory=dict)
+    """The values of the chunks that have arrived, by offset."""
     finite: bool = True
     checks: list[Future[bool]] = field(default_factory=list)
     """The checks of this gradient's large chunks for NaN and infinity, which run in other threads. Each
@@ -149,6 +151,7 @@ class IncomingGradients:
         gradient.pieces = None
         if [entry.name for entry in schema.trainable] != [entry.name for entry in before.schema.trainable]:
             gradient.assembly = gradient.layout.gradient()
+            gradient.chunks.clear()
             gradient.memory = None
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
@@ -165,15 +168,16 @@ class IncomingGradients:
                 gradient.pieces = gradient.layout.buffer_pieces()
             gradient.pieces.put(chunk.offset, payload)
             return
-        if self._wire.packs and payload is not None:
-            payload = self._unpacked(chunk, payload)
-        gradient.assembly.put(chunk.offset, payload)
-        if not gradient.finite or payload is None:
+        data, dtype = decode_chunk(self._wire, chunk, require_payload(payload))
+        gradient.assembly.register(chunk.offset, len(data) * self._dtype.itemsize // dtype.itemsize)
+        values = torch.frombuffer(data, dtype=dtype)
+        gradient.chunks[chunk.offset] = values
+        if not gradient.finite:
             return
-        if self._checkers is not None and len(payload) >= _THREADED_CHECK_BYTES:
-            gradient.checks.append(self._checkers.submit(all_finite, self._tensor(payload)))
+        if self._checkers is not None and len(data) >= _THREADED_CHECK_BYTES:
+            gradient.checks.append(self._checkers.submit(all_finite, values))
         else:
-            gradient.finite = all_finite(self._tensor(payload))
+            gradient.finite = all_finite(values)
 
     def can_commit(self, member: MemberId, commit: Commit) -> bool:  # noqa: ARG002
         """Whether a worker's COMMIT message, which ends its gradient, can be handled now.
@@ -249,20 +253,10 @@ class IncomingGradients:
         """Discard a disconnected worker's partial gradient; any that it has sent in full are kept."""
         self._receiving.pop(member, None)
 
-    def _unpacked(self, chunk: Chunk, payload: Buffer) -> Buffer:
-        """Dequantize an Int8 chunk of a gradient, and return its float32 bytes.
-
-        Raises Rejected if it is malformed.
-        """
-        try:
-            return decode_gradient(self._wire, payload, chunk.pieces)
-        except ValueError as error:
-            raise Rejected(RefusalCode.MALFORMED, str(error)) from error
-
     def _collect(self, _: MemberId, gradient: IncomingGradient, memory: SharedMemory | None, /) -> bool:
         """Set `gradient.flat` from the received chunks or shared `memory`; return whether it is complete."""
         gradient.flat = (
-            self._flat(gradient.assembly.chunks)
+            ChunkedArray([gradient.chunks[offset] for offset in sorted(gradient.chunks)])
             if memory is None
             else self._in_memory(memory, gradient.layout)
         )
@@ -322,15 +316,10 @@ class IncomingGradients:
     def _in_memory(self, memory: SharedMemory, layout: GradientLayout) -> ChunkedArray[torch.Tensor]:
         if (flat := self._written.get(memory)) is None:
             written = memoryview(memory.data)
-            flat = self._flat([written[begin:end] for begin, end in layout.stretches])
+            stretches = (written[begin:end] for begin, end in layout.stretches)
+            flat = ChunkedArray([torch.frombuffer(stretch, dtype=self._dtype) for stretch in stretches])
             self._written[memory] = flat
         return flat
-
-    def _flat(self, chunks: Sequence[Buffer]) -> ChunkedArray[torch.Tensor]:
-        return ChunkedArray([self._tensor(chunk) for chunk in chunks])
-
-    def _tensor(self, chunk: Buffer) -> torch.Tensor:
-        return torch.frombuffer(chunk, dtype=self._dtype)
 
 
 def all_finite(values: torch.Tensor) -> bool:

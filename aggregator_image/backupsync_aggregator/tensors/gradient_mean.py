@@ -25,7 +25,7 @@ class WeightedGradient:
     """A worker's gradient that arrived in time for an update, with its weight in that update's mean."""
 
     flat: ChunkedArray[torch.Tensor]
-    """The gradient as a 1-D tensor in the wire dtype, laid out as `Schema.gradient`."""
+    """The gradient, laid out as `Schema.gradient`. Each chunk has the wire dtype or bfloat16."""
     examples: int
     """The number of examples that the gradient was computed on; at least 1."""
     scale: float
@@ -136,7 +136,6 @@ class GradientMean:
             gradient.scale * weight / total for gradient, weight in zip(gradients, weights, strict=True)
         ]
         self.dtype = sum_dtype(next((part.dtype for part in gradients[0].flat), torch.float32))
-        self._is_wide = all(part.dtype is self.dtype for part in gradients[0].flat)
         self._absent_in_all = _absent_in_all(gradients)
         whole = all(gradient.scale == 1 and not gradient.absent for gradient in gradients)
         self._is_pair = whole and len(gradients) == 2 and any(self._weights)
@@ -194,8 +193,7 @@ class GradientMean:
             start, stop = block
             write(flat[start:stop], casts, start, stop)
 
-        cast_elements = 0 if self._is_wide else LARGEST_CUT
-        scratch = [torch.empty(cast_elements, dtype=flat.dtype) for _ in range(min(threads, len(blocks)))]
+        scratch = [torch.empty(LARGEST_CUT, dtype=flat.dtype) for _ in range(min(threads, len(blocks)))]
         run_in_order(write_block, blocks, pool, scratch, lambda done: on_progress(cuts[done]))
 
     def _lerp_pair(self, mean: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
@@ -208,9 +206,7 @@ class GradientMean:
         for begin, end, first in first_gradient.flat.between(start, stop):
             for at, to, second in second_gradient.flat.between(begin, end):
                 place = _cut(mean, at - start, to - start)
-                pair = _cut(first, at - begin, to - begin), second
-                if not self._is_wide:
-                    pair = place.copy_(pair[0]), _cut(casts, 0, to - at).copy_(second)
+                pair = _widened(_cut(first, at - begin, to - begin), place), _widened(second, casts)
                 torch.lerp(*pair, self._weights[1], out=place)
 
     def _weighted_sum(self, total: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
@@ -226,12 +222,9 @@ class GradientMean:
                 for first, last, part in gradient.flat.between(begin, end):
                     place = _cut(total, first - start, last - start)
                     if written:
-                        more = part if self._is_wide else _cut(casts, 0, last - first).copy_(part)
-                        place.add_(more, alpha=weight)
-                    elif self._is_wide:
-                        torch.mul(part, weight, out=place)
+                        place.add_(_widened(part, casts), alpha=weight)
                     else:
-                        place.copy_(part).mul_(weight)
+                        torch.mul(_widened(part, place), weight, out=place)
             written = True
 
     def _present(self, gradient: WeightedGradient, start: int, stop: int) -> Iterator[tuple[int, int]]:
@@ -254,6 +247,11 @@ def _absent_in_all(gradients: Sequence[WeightedGradient]) -> set[int]:
 def sum_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype in which gradients of `dtype` are summed."""
     return torch.float64 if dtype is torch.float64 else torch.float32
+
+
+def _widened(part: torch.Tensor, memory: torch.Tensor) -> torch.Tensor:
+    """Return `part` in the dtype of `memory`, at whose start it is converted if necessary."""
+    return part if part.dtype is memory.dtype else _cut(memory, 0, part.numel()).copy_(part)
 
 
 def _cut(flat: torch.Tensor, begin: int, end: int) -> torch.Tensor:

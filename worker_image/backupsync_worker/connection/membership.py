@@ -309,22 +309,30 @@ class Membership:
         self.inbox.ordered = True
         self.send(orders[AGGREGATOR])
 
-    def send_gradient(self, assign: Assign, schema: Schema, offset: int, data: memoryview) -> None:
+    def send_gradient(
+        self, assign: Assign, schema: Schema, offset: int, data: memoryview, narrowed: Sequence[range] = ()
+    ) -> None:
         """Send a chunk of the gradient for the mini-batch that the message `assign` gave this worker.
 
-        `data` starts at byte `offset` of the flat gradient, whose tensors `schema` lists. Raises
-        ConnectionLost.
+        `data` starts at byte `offset` of the flat gradient, whose tensors `schema` lists. `narrowed` are the
+        ranges of its elements that `Narrowing` has left in bfloat16. Raises ConnectionLost.
         """
         item_bytes = schema.gradient_item_bytes(self._wire)
         begin = offset // item_bytes
-        for message in self.gradient_messages(assign, schema, begin, begin + len(data) // item_bytes):
+        end = begin + len(data) // item_bytes
+
+        def view_of(start: int, stop: int) -> memoryview:
+            piece = next((piece for piece in narrowed if start in piece), None)
+            if piece is None:
+                return data[(start - begin) * item_bytes : (stop - begin) * item_bytes]
+            halves = data[(piece.start - begin) * item_bytes :]
+            return halves[2 * (start - piece.start) : 2 * (stop - piece.start)]
+
+        for message in self.gradient_messages(assign, schema, begin, end, narrowed):
             sizes = [stop - start for start, stop in message.ranges]
-            views = [
-                data[(start - begin) * item_bytes : (stop - begin) * item_bytes]
-                for start, stop in message.ranges
-            ]
+            views = [view_of(start, stop) for start, stop in message.ranges]
             values: Buffer
-            if sum(sizes) * item_bytes == len(data):
+            if sum(map(len, views)) == len(data):
                 values = data
             elif len(views) == 1:
                 values = views[0]
@@ -333,7 +341,7 @@ class Membership:
             message.send(encode_gradient(self._wire, values, sizes, message.seed))
 
     def gradient_messages(
-        self, assign: Assign, schema: Schema, begin: int, end: int
+        self, assign: Assign, schema: Schema, begin: int, end: int, narrowed: Sequence[range] = ()
     ) -> list[GradientMessage]:
         """Return the unsent messages for the elements [begin, end) of an assigned mini-batch's flat gradient.
 
@@ -341,8 +349,11 @@ class Membership:
         """
         offset = begin * schema.gradient_item_bytes(self._wire)
         sizes = _piece_sizes(schema, begin, end) if self._wire.packs else ()
-        chunk = Chunk(assign.iteration, assign.ticket, offset, sizes)
+        if narrowed:
+            cuts = {begin, end}.union(*((piece.start, piece.stop) for piece in narrowed))
+            sizes = tuple(stop - start for start, stop in pairwise(sorted(cuts)))
         ranges = list(pairwise(accumulate(sizes or [end - begin], initial=begin)))
+        chunk = Chunk(assign.iteration, assign.ticket, offset, sizes, which_narrowed(ranges, narrowed))
         return [GradientMessage(ranges, (self._seed, assign.ticket, offset), partial(self.send, chunk))]
 
     def ready(self, *, at_once: bool = False) -> None:
@@ -601,6 +612,14 @@ class Membership:
         self._metrics.sent(link.sent_bytes - sent)
         self._metrics.received(link.received_bytes - received)
         self._counted_bytes = (link.sent_bytes, link.received_bytes)
+
+
+def which_narrowed(ranges: Sequence[tuple[int, int]], narrowed: Sequence[range]) -> tuple[bool, ...]:
+    """Return the field `narrowed` of the message that carries these `ranges` of the flat gradient."""
+    if not narrowed:
+        return ()
+    flags = tuple(any(start in piece for piece in narrowed) for start, _ in ranges)
+    return flags if any(flags) else ()
 
 
 def _piece_sizes(schema: Schema, begin: int, end: int) -> tuple[int, ...]:

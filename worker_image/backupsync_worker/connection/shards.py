@@ -44,6 +44,7 @@ from backupsync_worker.connection.membership import (
     Membership,
     ModelInfo,
     RestartRequired,
+    which_narrowed,
 )
 from backupsync_worker.connection.shard_connections import ShardConnectionLost, ShardConnections
 from backupsync_worker.runtime.signals_and_restart import Stopped
@@ -154,7 +155,7 @@ class ShardedMembership(Membership):
                 self._shards.send(index, orders[index])
 
     def gradient_messages(
-        self, assign: Assign, schema: Schema, begin: int, end: int
+        self, assign: Assign, schema: Schema, begin: int, end: int, narrowed: Sequence[range] = ()
     ) -> list[GradientMessage]:
         """Return a message for each shard that holds any of the gradient's elements [begin, end).
 
@@ -168,9 +169,9 @@ class ShardedMembership(Membership):
         for index, part in parts.items():
             sizes = tuple(stop - start for start, stop in part.ranges)
             total = partition.parts[index].gradient_elements
-            send = partial(
-                self._send_to, index, shard.GradientChunk(assign.serial, part.offset, total, sizes)
-            )
+            flags = which_narrowed(part.ranges, narrowed)
+            chunk = shard.GradientChunk(assign.serial, part.offset, total, sizes, flags)
+            send = partial(self._send_to, index, chunk)
             messages.append(GradientMessage(part.ranges, (self._seed, assign.ticket, offset, index), send))
         return messages
 

@@ -3,7 +3,8 @@
 Post-accumulate hooks copy each parameter's gradient into a flat array in the wire dtype, in reverse model
 order (`Schema.gradient`). A gradient that fills whole chunks and needs no cast is sent from where it is. A
 bucket of adjacent parameters is sent once all its gradients are final. On a GPU, its gradients are then
-concatenated and cast or quantized there, and reach the host in one copy.
+concatenated and cast or quantized there, and reach the host in one copy. Float32 values that
+bfloat16 holds exactly are narrowed on their device (`gradient_narrowing.py`).
 
 The views passed to `on_chunk` keep their memory alive, so they can be sent without a copy. The flat array is
 reused once its last view is gone, because new memory costs a page fault every 4 KiB.
@@ -28,11 +29,14 @@ from backupsync.errors import ProgramError
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.schema import ITEM_BYTES, GradientSlot, gradient_runs, shared_ranges
 from backupsync_worker.tensors.device import DTYPES, Bytes, CudaCopier, PendingCopy, bytes_of, copier_for
+from backupsync_worker.tensors.gradient_narrowing import Narrowing, narrow_on_gpu
 from backupsync_worker.tensors.tensor_memory import owns_storage
 
 OnChunk = Callable[[int, memoryview], None]
 """A callback that gets each chunk of a gradient to send: its byte offset in the flat gradient, and its data.
 On CUDA it runs on autograd's thread, while the call of backward blocks."""
+OnNarrowed = Callable[[int, memoryview, Sequence[range]], None]
+"""The same for a chunk with narrowed pieces, which it gets as ranges of the flat gradient's elements."""
 Encode = Callable[[int, Tensor], tuple[Tensor, Callable[[memoryview], None]]]
 """A function that compresses a gradient chunk on its GPU, given the index of its first element and its
 values. It returns the encoded bytes, still on the GPU, and a function that sends the host's copy of those
@@ -112,6 +116,11 @@ class GradientPush:
         self.encode: Encode | None = None
         """An optional function that compresses gradient chunks on their GPU and sends them. Those chunks then
         do not pass through `on_chunk`."""
+        self.on_narrowed: OnNarrowed | None = None
+        """If set, a float32 gradient is narrowed where that is exact, and those chunks are passed to it."""
+        self._narrowing = Narrowing(
+            slots, (self._elements_of(*chunk) for bucket in self._buckets for chunk in bucket.chunks)
+        )
         self._free: deque[_Flat] = deque()
         self._memory: mmap | None = None
         self._shared: list[Tensor] | None = None
@@ -134,6 +143,13 @@ class GradientPush:
     def shared(self) -> bool:
         """Whether gradients are written to memory shared with the aggregator, instead of being sent."""
         return self._shared is not None
+
+    @property
+    def _narrows(self) -> bool:
+        return self.on_narrowed is not None and self._dtype is torch.float32
+
+    def _elements_of(self, offset: int, size: int) -> range:
+        return range(offset // self._item_bytes, (offset + size) // self._item_bytes)
 
     def write_into(self, memory: mmap | None) -> None:
         """Write gradients into the aggregator's shared `memory`, or send them if it is None.
@@ -354,7 +370,21 @@ class GradientPush:
         if not bucket.missing:
             if self._on_gpu:
                 self._start_copies(bucket)
+            if self._narrows and not bucket.copies:
+                self._narrow_on_host(bucket)
             self._ready.append(bucket)
+
+    def _narrow_on_host(self, bucket: "_Bucket") -> None:
+        for offset, size in bucket.chunks:
+            source = self._chunk(bucket, offset, size)
+            target = self._bytes[offset : offset + size]
+            bucket.narrowed[offset] = self._narrowing.on_host(offset // self._item_bytes, source, target)
+
+    def _chunk(self, bucket: "_Bucket", offset: int, size: int) -> memoryview:
+        """Return the memory from which a chunk is sent."""
+        if bucket.in_place is None or bucket.narrowed.get(offset):
+            return self._bytes[offset : offset + size]
+        return bucket.in_place[offset - bucket.chunks[0][0] :][:size]
 
     @torch.no_grad()
     def _start_copies(self, bucket: "_Bucket") -> None:
@@ -375,7 +405,10 @@ class GradientPush:
         parts = [gradient.reshape(-1) for gradient in gradients]
         values = (torch.cat(parts) if len(parts) > 1 else parts[0]).to(self._dtype)
         first = self._slots[run[0]].offset
-        if self.encode is None or len(run) < len(bucket.members):
+        is_whole = len(run) == len(bucket.members)
+        if is_whole and self._narrows and self._narrow_on_gpu(bucket, values):
+            return
+        if self.encode is None or not is_whole:
             self._flat[first : first + len(values)].copy_(values, non_blocking=True)
             return
         for offset, size in bucket.chunks:
@@ -384,6 +417,23 @@ class GradientPush:
             host = torch.empty(len(payload), dtype=torch.uint8, pin_memory=True)
             host.copy_(payload, non_blocking=True)
             bucket.encoded.append(functools.partial(send, host.numpy().data))
+
+    def _narrow_on_gpu(self, bucket: "_Bucket", values: Tensor) -> bool:
+        """Narrow a bucket's `values` and start copying them; return False if no piece is worth a test."""
+        chunks = [self._elements_of(*chunk) for chunk in bucket.chunks]
+        likely = [self._narrowing.likely(chunk.start) for chunk in chunks]
+        if not any(likely):
+            return False
+        for chunk, pieces in zip(chunks, likely, strict=True):
+            part = values[chunk.start - chunks[0].start :][: len(chunk)]
+            if pieces:
+                if len(bucket.members) == 1:  # it may be the gradient's own memory, which others can share
+                    part = part.clone(memory_format=torch.contiguous_format)
+                is_wide = torch.empty(len(pieces), dtype=torch.bool, pin_memory=True)
+                is_wide.copy_(narrow_on_gpu(chunk.start, part, pieces), non_blocking=True)
+                bucket.tested[chunk.start * self._item_bytes] = pieces, is_wide
+            self._flat[chunk.start : chunk.stop].copy_(part, non_blocking=True)
+        return True
 
     def _drain(self, wait: bool) -> None:
         """Send, in order, the buckets (groups of adjacent parameters) whose gradients backward has finished.
@@ -411,13 +461,18 @@ class GradientPush:
             for send in bucket.encoded:
                 send()
             return
-        data = self._bytes
-        first = 0
-        if bucket.in_place is not None:
-            data = bucket.in_place
-            first = bucket.chunks[0][0]
         for offset, size in bucket.chunks:
-            self._on_chunk(offset, data[offset - first : offset - first + size])
+            data = self._chunk(bucket, offset, size)
+            if offset in bucket.tested:
+                pieces, is_wide = bucket.tested[offset]
+                bucket.narrowed[offset] = list(compress(pieces, ~is_wide.numpy()))
+            narrowed = bucket.narrowed.get(offset, [])
+            if self._narrows and bucket.copies:
+                self._narrowing.predict(offset // self._item_bytes, data, narrowed)
+            if narrowed and self.on_narrowed is not None:
+                self.on_narrowed(offset, data, narrowed)
+            else:
+                self._on_chunk(offset, data)
 
     def _norm(self) -> float:
         """Return the whole gradient's 2-norm, summed in a fixed order, whatever order backward ran in."""
@@ -471,6 +526,11 @@ class _Bucket:
     """For each chunk of this bucket's gradients that the GPU has compressed, a function that sends it; empty
     without compression."""
 
+    narrowed: dict[int, list[range]] = field(default_factory=dict)
+    """The narrowed pieces of each chunk, by its offset."""
+    tested: dict[int, tuple[list[range], Tensor]] = field(default_factory=dict)
+    """By a chunk's offset, the pieces that a GPU tests, and the host's copy of which ones stay float32."""
+
     def reset(self) -> None:
         """Wait for this bucket's unfinished GPU copies, and clear its state for the next gradient."""
         for copy in self.copies:  # of an abandoned gradient, whose memory is about to be reused
@@ -480,3 +540,5 @@ class _Bucket:
         self.copies = []
         self.on_gpu = {}
         self.encoded = []
+        self.narrowed = {}
+        self.tested = {}

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from itertools import accumulate, pairwise
@@ -302,6 +302,7 @@ class GradientTask:
         flat.changes.notice = self._member.notice
         flat.gradient.write_into(self._member.gradient_memory)
         flat.gradient.encode = self._quantize if self._packs else None
+        flat.gradient.on_narrowed = None if self._packs else self._send_narrowed
         self._accumulation = self._create_accumulation(flat)
         self._member.enter("compute")
 
@@ -516,6 +517,11 @@ class GradientTask:
             return
         with self.watch.measure("push"):
             self._member.send_gradient(self.assign, self._flat.schema, offset, data)
+
+    def _send_narrowed(self, offset: int, data: memoryview, narrowed: Sequence[range]) -> None:
+        with self.watch.measure("push"):
+            self._member.send_gradient(self.assign, self._flat.schema, offset, data, narrowed)
+        self.check()
 
     def _quantize(self, begin: int, values: Tensor) -> tuple[Tensor, Callable[[memoryview], None]]:
         """Quantize the gradient chunk that starts at element `begin` to Int8, on its GPU.
