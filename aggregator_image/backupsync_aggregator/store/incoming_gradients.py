@@ -16,13 +16,13 @@ import torch
 from backupsync.spec import WireSpec
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.frames import Buffer, Rejected, largest_message
-from backupsync.wire.messages import Buffers, Chunk, Commit, RefusalCode, TensorEntry
+from backupsync.wire.messages import Buffers, Chunk, Commit, RefusalCode
 from backupsync.wire.schema import Schema
 from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.gradient_chunks import decode_chunk
 from backupsync_aggregator.network.reassembly import Assembly, GradientLayout, require_payload
 from backupsync_aggregator.round.events import GradientResent, MemberId
-from backupsync_aggregator.tensors.buffer_mean import BufferState
+from backupsync_aggregator.tensors.buffer_mean import BufferCopy, BufferState
 from backupsync_aggregator.tensors.gradient_mean import LayoutConverter
 
 _THREADED_CHECK_BYTES: Final = 1 << 20
@@ -57,7 +57,7 @@ class IncomingGradient:
     ends its gradient."""
     buffers: Buffer | None = None
     """The model's buffers that came with the gradient; None if they are unchanged."""
-    first_buffers: dict[TensorEntry, bytes] = field(default_factory=dict)
+    first_buffers: BufferCopy | None = None
     """In mode Async, the buffers with which the worker began, which updates may have changed since."""
     flat: ChunkedArray[torch.Tensor] = field(default_factory=lambda: ChunkedArray([]))
     """The flattened gradient, in the dtype in which it was sent. It is empty until the worker has finished
@@ -216,7 +216,7 @@ class IncomingGradients:
         if not gradient.complete:
             return False, gradient.finite
         self._convert_layout(gradient)
-        if self.buffers_of_stale is not None and gradient.buffers is not None:
+        if self.buffers_of_stale and gradient.first_buffers and gradient.buffers is not None:
             gradient.buffers = self.buffers_of_stale().catch_up(gradient.buffers, gradient.first_buffers)
         valid = gradient.buffers is None or self._buffers_are_valid(gradient.buffers)
         return True, gradient.finite and valid

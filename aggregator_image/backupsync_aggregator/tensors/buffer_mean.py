@@ -4,8 +4,9 @@ Those are recognized by value, so a hand-written spectral norm or a table of nor
 vectors of torch's `spectral_norm` are also fitted to the updated weight, which no worker has seen.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+import math
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
@@ -24,14 +25,20 @@ from backupsync.wire.schema import (
     elements,
     is_program_state,
 )
-from backupsync_aggregator.tensors.flat_storage import DTYPES, Span, copy_in, slot_view, span_view, spans
+from backupsync_aggregator.tensors.buffer_arrays import Bits, BufferArray, buffer_arrays, changed_slots
+from backupsync_aggregator.tensors.flat_storage import DTYPES, copy_in, slot_view
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 
 _SUFFIXES: Final = ((".0._u", ".0._v", ".original"), ("_u", "_v", "_orig"))
 """Suffixes of u, v and the weight in `parametrizations.spectral_norm` and `nn.utils.spectral_norm`."""
 _POWER_ITERATIONS: Final = 3
-Bits = np.ndarray[Any, Any]
-"""A tensor's elements as unsigned integers of their size, in which NaN equals itself."""
+
+
+class BufferCopy(NamedTuple):
+    """The job's packed buffers at an earlier time, and their layout then."""
+
+    schema: Schema
+    data: bytes
 
 
 class BufferState:
@@ -49,6 +56,14 @@ class BufferState:
         self._schema = schema
         self._mean = BufferMean(schema, local_steps=local_steps)
         self._unit_vectors = UnitVectors(schema)
+        checked = [
+            slot
+            for slot in schema.buffer_section
+            if slot.entry.dtype in FLOATING and not is_program_state(slot.entry.name)
+        ]
+        self._checked_buffers = buffer_arrays(slot for slot in checked if slot.entry.role == "buffer")
+        self._checked_parameters = buffer_arrays(slot for slot in checked if slot.entry.role != "buffer")
+        self._buffers = buffer_arrays(slot for slot in schema.buffer_slots if slot.entry.role == "buffer")
         self.section = torch.zeros(schema.section_bytes(schema.buffer_slots), dtype=torch.uint8)
         """The bytes of all buffers in one tensor, at the offsets that `Schema.buffer_slots` gives."""
         for slot in schema.buffer_slots:
@@ -63,24 +78,30 @@ class BufferState:
         buffers = zip(self._schema.buffers, self.tensors(), strict=True)
         return {entry.name: tensor for entry, tensor in buffers if is_program_state(entry.name)}
 
-    def copy(self) -> dict[TensorEntry, bytes]:
-        """Return the bytes of each buffer, for `catch_up`."""
-        current = self.section.numpy().data
-        slots = (slot for slot in self._schema.buffer_slots if slot.entry.role == "buffer")
-        return {slot.entry: _slot_bits(current, slot).tobytes() for slot in slots}
+    def copy(self) -> BufferCopy:
+        """Return the current buffers, for `catch_up`."""
+        return BufferCopy(self._schema, self.section.numpy().tobytes())
 
-    def catch_up(self, sent: Buffer, first: Mapping[TensorEntry, bytes]) -> Buffer:
+    def catch_up(self, sent: Buffer, first: BufferCopy) -> Buffer:
         """Return a stale gradient's buffers, with the current value of each element that it has not changed.
 
         `first` is the `copy` from the time of its assignment.
         """
         data = bytearray(sent)
         current = self.section.numpy().data
+        before = first.data if first.schema is self._schema else self._in_current_layout(first)
+        for array in self._buffers:
+            bits = array.bits(data)
+            array.write(data, np.where(bits == array.bits(before), array.bits(current), bits))
+        return data
+
+    def _in_current_layout(self, earlier: BufferCopy) -> Buffer:
+        """Return earlier buffers at today's offsets. One that is new or reshaped has its current value."""
+        data = self.section.numpy().copy().data
+        earlier_slots = {slot.entry: slot for slot in earlier.schema.buffer_slots}
         for slot in self._schema.buffer_slots:
-            if slot.entry in first:
-                bits = _slot_bits(data, slot)
-                is_unchanged = bits == _bits(first[slot.entry], 0, slot.size, slot.entry.dtype)
-                np.copyto(bits, _slot_bits(current, slot), where=is_unchanged)
+            if slot.entry in earlier_slots:
+                _slot_bits(data, slot)[:] = _slot_bits(earlier.data, earlier_slots[slot.entry])
         return data
 
     def average(self, gradients: Sequence[WeightedGradient]) -> tuple[dict[int, Tensor], set[str]]:
@@ -89,9 +110,9 @@ class BufferState:
         Returns the values that the program wrote directly into trainable tensors, by tensor index, and the
         names of the unit-length buffers that were rescaled after averaging.
         """
-        written, not_averaged = self._mean.take(gradients, self.section)
+        written, averaged = self._mean.take(gradients, self.section)
         sent = [gradient.buffers for gradient in gradients]
-        return written, self._unit_vectors.rescale(sent, self.section, not_averaged)
+        return written, self._unit_vectors.rescale(sent, self.section, averaged)
 
     def fit(self, rescaled: Collection[str], weight_at: Callable[[int], Tensor]) -> None:
         """After an optimizer step, fit the buffers u and v of `spectral_norm` layers to their new weights.
@@ -109,14 +130,12 @@ class BufferState:
         mask. In a parameter that the program writes directly, NaN is allowed, and marks an unwritten element.
         Program state may hold anything, as a non-persistent buffer is often scratch memory.
         """
-        sent = copy_in(data)
-        return all(
-            _is_valid(slot_view(sent, slot), slot_view(self.section, slot))
-            if slot.entry.role == "buffer"
-            else not slot_view(sent, slot).isinf().any()
-            for slot in self._schema.buffer_section
-            if slot.entry.dtype in FLOATING and not is_program_state(slot.entry.name)
-        )
+        for array in self._checked_buffers:
+            sent = array.values(data)
+            if not (_has_finite_sum(sent) or _is_valid(sent, array.values(self.section.numpy().data))):
+                return False
+        parameters = (array.values(data) for array in self._checked_parameters)
+        return all(_has_finite_sum(sent) or not sent.isinf().any() for sent in parameters)
 
     def were_written(self, data: Buffer) -> bool:
         """Whether the packed buffers that a worker has sent show that its program writes to the model."""
@@ -124,6 +143,11 @@ class BufferState:
         if any(slot.entry.role != "buffer" for slot in slots):
             return True
         return not torch.equal(copy_in(data), self.section)
+
+
+def _has_finite_sum(values: Tensor) -> bool:
+    """Prove in one cheap pass that all elements are finite. False may also mean an overflow."""
+    return math.isfinite(values.sum())
 
 
 def _is_valid(new: Tensor, old: Tensor) -> bool:
@@ -141,15 +165,10 @@ class BufferMean:
     def __init__(self, schema: Schema, *, local_steps: bool = False) -> None:
         self._local_steps = local_steps
         self._payload = schema.section_bytes(schema.buffer_section)
-        self._held = schema.section_bytes(schema.buffer_slots)
-        self._spans = spans(schema.buffer_slots, self._held)
+        self._arrays = buffer_arrays(slot for slot in schema.buffer_slots if slot.entry.role == "buffer")
         self._written = [slot for slot in schema.buffer_slots if slot.entry.role == "written"]
         self._numbers = [slot for slot in schema.buffer_slots if slot.entry.name.startswith(NUMBER_PREFIX)]
-        self._maybe_partial = [
-            slot
-            for slot in schema.buffer_slots
-            if slot.entry.role == "buffer" and _may_be_partial(slot.entry)
-        ]
+        self._maybe_partial = [slot for slot in schema.buffer_slots if _may_be_partial(slot.entry)]
         positions = {entry.name: position for position, entry in enumerate(schema.trainable)}
         self._overwritten = {
             positions[slot.entry.name]: slot for slot in schema.buffer_section[len(schema.buffers) :]
@@ -157,77 +176,73 @@ class BufferMean:
 
     def take(
         self, gradients: Sequence[WeightedGradient], section: Tensor
-    ) -> tuple[dict[int, Tensor], set[str]]:
+    ) -> tuple[dict[int, Tensor], list[Slot]]:
         """Merge the model buffers that workers sent with `gradients` into the bytes `section`.
 
         A worker that sent none counts with the current values. Returns the values that the user's program
-        wrote directly into trainable tensors, by tensor index, with NaN for unwritten elements, and the names
-        of the floating-point buffers that were not averaged. Raises ValueError for a different model's.
+        wrote directly into trainable tensors, by tensor index, with NaN for unwritten elements, and the
+        changed buffers that were averaged and may be unit vectors. Raises ValueError for a different model's.
         """
         for gradient in gradients:
             size = self._payload if gradient.buffers is None else memoryview(gradient.buffers).nbytes
             if size != self._payload:
                 raise ValueError(f"a worker's buffers have {size} bytes, expected {self._payload}")
         if all(gradient.buffers is None for gradient in gradients):
-            return {}, set()
-        written = [(slot, _written(slot, gradients)) for slot in self._written]
-        old = [slot_view(section, slot).clone() for slot in self._written]
+            return {}, []
         ordered = (
             sorted(gradients, key=lambda gradient: -gradient.examples) if self._local_steps else gradients
         )
         sent = [gradient.buffers for gradient in ordered if gradient.buffers is not None]
         current = section.numpy().data
-        partial = self._merge_partial(sent, current)
+        changed = changed_slots(self._maybe_partial, current, sent)
+        partial = _merge_partial([slot for slot in changed if slot.entry.role == "buffer"], sent, current)
         first = current if ordered[0].buffers is None else ordered[0].buffers
         numbers = {slot: _slot_bits(first, slot).copy() for slot in self._numbers}
-        for span in self._spans:
-            if span.dtype in FLOATING:
-                self._average(span, gradients, section)
+        for array in self._arrays:
+            if array.dtype in FLOATING:
+                merged = _average(array, gradients, current)
             else:
-                integers = _bits(current, span.start, span.stop, span.dtype)
-                integers[:] = _first_changes(
-                    integers, [_bits(data, span.start, span.stop, span.dtype) for data in sent]
-                )
+                merged = _first_changes(array.bits(current), [array.bits(data) for data in sent])
+            array.write(current, merged)
         for slot, bits in (partial | numbers).items():
             _slot_bits(current, slot)[:] = bits
-        for (slot, new), before in zip(written, old, strict=True):
-            slot_view(section, slot).copy_(torch.where(new.isnan(), before.to(new.dtype), new))
+        for slot in self._written:
+            new = _written(slot, gradients)
+            held = slot_view(section, slot)
+            held.copy_(torch.where(new.isnan(), held.to(new.dtype), new))
         overwritten = {position: _written(slot, gradients) for position, slot in self._overwritten.items()}
-        return overwritten, {slot.entry.name for slot in partial}
+        return overwritten, [slot for slot in changed if slot not in partial]
 
-    def _merge_partial(self, sent: Sequence[Buffer], current: Buffer) -> dict[Slot, Bits]:
-        """Return the new values of the floating-point buffers that must not be averaged."""
-        merged = {}
-        for slot in self._maybe_partial:
-            before = _slot_bits(current, slot)
-            values = [_slot_bits(data, slot) for data in sent]
-            if not is_averaged(slot.entry, (int(np.count_nonzero(value != before)) for value in values)):
-                merged[slot] = _first_changes(before, values)
-        return merged
 
-    @staticmethod
-    def _average(span: Span, gradients: Sequence[WeightedGradient], section: torch.Tensor) -> None:
-        """Average one run of adjacent buffers of the same dtype over `gradients`, into `section`."""
-        some_keep = any(gradient.buffers is None for gradient in gradients)
-        current = section[span.start : span.stop].clone() if some_keep else section
+def _merge_partial(slots: Sequence[Slot], sent: Sequence[Buffer], current: Buffer) -> dict[Slot, Bits]:
+    """Return the new values of those floating-point buffers among `slots` that must not be averaged."""
+    merged = {}
+    for slot in slots:
+        before = _slot_bits(current, slot)
+        values = [_slot_bits(data, slot) for data in sent]
+        if not is_averaged(slot.entry, (int(np.count_nonzero(value != before)) for value in values)):
+            merged[slot] = _first_changes(before, values)
+    return merged
 
-        def sent(gradient: WeightedGradient) -> torch.Tensor:
-            data = current if gradient.buffers is None else _bytes(gradient.buffers, span.start, span.stop)
-            return data.view(DTYPES[span.dtype])
 
-        first = sent(gradients[0])
-        span_view(section, span).copy_(first)
-        if len(gradients) == 1:
-            return
-        total = sum(gradient.examples for gradient in gradients)
-        mean = _wide(first)
-        for gradient in gradients[1:]:
-            _towards(mean, sent(gradient), first, gradient.examples / total)
-        if not mean.isfinite().all():
-            values = [_wide(sent(gradient)) for gradient in gradients]
-            weights = [gradient.examples / total for gradient in gradients]
-            mean = torch.where(mean.isfinite(), mean, _mean_of_finite(values, weights))
-        span_view(section, span).copy_(mean)
+def _average(array: BufferArray, gradients: Sequence[WeightedGradient], current: Buffer) -> Bits:
+    """Return the weighted mean of a floating-point array over `gradients`.
+
+    It adds differences to the first, so that a constant buffer, such as a position table, keeps its bits.
+    """
+    sent = [current if gradient.buffers is None else gradient.buffers for gradient in gradients]
+    if len(sent) == 1:
+        return array.bits(sent[0])
+    total = sum(gradient.examples for gradient in gradients)
+    weights = [gradient.examples / total for gradient in gradients]
+    first = _wide(array.values(sent[0]))
+    mean = first.clone()
+    for data, weight in zip(sent[1:], weights[1:], strict=True):
+        mean.add_(_wide(array.values(data)).sub_(first).mul_(weight))
+    if not _has_finite_sum(mean):
+        (positions,) = mean.isfinite().logical_not().nonzero(as_tuple=True)
+        mean[positions] = _mean_of_finite([_wide(array.values(data))[positions] for data in sent], weights)
+    return mean.to(DTYPES[array.dtype]).view(torch.uint8).numpy()
 
 
 def _may_be_partial(entry: TensorEntry) -> bool:
@@ -235,12 +250,9 @@ def _may_be_partial(entry: TensorEntry) -> bool:
     return entry.dtype in FLOATING and elements(entry) > 1 and not is_statistic(entry)
 
 
-def _bits(data: Buffer, begin: int, end: int, dtype: str) -> Bits:
-    return np.frombuffer(data, np.uint8)[begin:end].view(f"u{ITEM_BYTES[dtype]}")
-
-
 def _slot_bits(data: Buffer, slot: Slot) -> Bits:
-    return _bits(data, slot.offset, slot.offset + slot.size, slot.entry.dtype)
+    raw = np.frombuffer(data, np.uint8)[slot.offset : slot.offset + slot.size]
+    return raw.view(f"u{ITEM_BYTES[slot.entry.dtype]}")
 
 
 def _first_changes(before: Bits, values: Sequence[Bits]) -> Bits:
@@ -268,16 +280,6 @@ def _bytes(data: Buffer, begin: int, end: int) -> torch.Tensor:
     return copy_in(memoryview(data).cast("B")[begin:end])
 
 
-def _towards(mean: torch.Tensor, value: torch.Tensor, first: torch.Tensor, weight: float) -> None:
-    """Add weight × (value - first) to `mean` in place, and exactly zero where `value` equals `first`.
-
-    This keeps a constant buffer, such as a -inf mask or a position table, bit-identical.
-    """
-    agrees = value == first
-    difference = _wide(value).sub_(first).mul_(weight)
-    mean.add_(difference.masked_fill_(agrees, 0.0))
-
-
 def _mean_of_finite(values: Sequence[torch.Tensor], weights: Sequence[float]) -> torch.Tensor:
     """Return the element-wise weighted mean of `values`, leaving out NaN and infinity.
 
@@ -299,7 +301,7 @@ def _mean_of_finite(values: Sequence[torch.Tensor], weights: Sequence[float]) ->
 
 
 def _wide(values: torch.Tensor) -> torch.Tensor:
-    return values.to(torch.float64 if values.dtype is torch.float64 else torch.float32, copy=True)
+    return values.to(torch.float64 if values.dtype is torch.float64 else torch.float32)
 
 
 class _SpectralNorm(NamedTuple):
@@ -314,19 +316,17 @@ class UnitVectors:
 
     def __init__(self, schema: Schema) -> None:
         floating = [slot for slot in schema.buffer_slots if slot.entry.dtype in FLOATING]
-        self._candidates = [slot for slot in floating if _may_be_partial(slot.entry)]
         self._spectral = list(_spectral_norms(schema, {slot.entry.name: slot for slot in floating}))
 
-    def rescale(self, sent: Sequence[Buffer | None], section: Tensor, skipped: Collection[str]) -> set[str]:
-        """Scale each averaged model buffer back to length 1 if it had that length on every worker.
+    def rescale(self, sent: Sequence[Buffer | None], section: Tensor, averaged: Sequence[Slot]) -> set[str]:
+        """Scale each of the `averaged` buffers back to length 1 if it had that length on every worker.
 
         `section` holds the bytes of the averaged buffers, and `sent` those of each worker's, or None if they
-        were unchanged. `skipped` names those that were not averaged. Returns the names of the scaled ones.
+        were unchanged. Returns the names of the scaled ones.
         """
         sections = [data for data in sent if data is not None]
         if len(sent) < 2 or not sections:
             return set()
-        averaged = [slot for slot in self._candidates if slot.entry.name not in skipped]
         return {slot.entry.name for slot in averaged if _rescale(slot, sections, section)}
 
     def fit(self, names: Collection[str], weight_at: Callable[[int], Tensor], section: Tensor) -> None:
