@@ -25,6 +25,27 @@ def test_startup_imports_no_heavy_package():
     assert done.stdout.strip() == "[]", done.stderr
 
 
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports")
+@pytest.mark.parametrize(
+    "arguments", [["--help"], ["list", "--local"], ["status", "absent", "--local"]], ids=str
+)
+def test_a_command_that_only_reads_imports_little_and_collects_no_garbage(arguments, tmp_path, monkeypatch):
+    monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path))
+    unused = (
+        "backupsync.lifecycle.plan",
+        "backupsync_client.local.engine",
+        "backupsync_client.cluster.client",
+    )
+    done = python(
+        f"import atexit, gc, sys; sys.argv = ['backupsync', *{arguments!r}]; "
+        "from backupsync_client.cli import main; before = gc.get_stats(); "
+        f"atexit.register(lambda: print(set({unused!r}) & set(sys.modules), gc.get_stats() == before)); "
+        "main()"
+    )
+    assert "Traceback" not in done.stderr
+    assert done.stdout.splitlines()[-1] == "set() True"
+
+
 @pytest.mark.parametrize("command", ["list", "--help"])
 @pytest.mark.skipif(find_spec("kubernetes") is None, reason="the extra `cluster` is not installed")
 def test_the_cluster_extra_is_enough(command, tmp_path):

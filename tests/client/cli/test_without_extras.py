@@ -10,6 +10,7 @@ from backupsync_client import cli
 @pytest.fixture
 def without(monkeypatch):
     """Make a module, and everything of the command line, as if never imported."""
+    monkeypatch.setattr(sys, "argv", ["backupsync", "validate"])
 
     def forget(module: str) -> None:
         for name in [name for name in sys.modules if name.startswith("backupsync_client.cli.")]:

@@ -46,24 +46,18 @@ def test_the_cluster_commands_work(python, fake):
     fake.put(JOB, job_object("Running"))
     fake.put(pod_path("worker", 0), pod_object("worker", 0))
     fake.write(pod_path("worker", 0), "2026-01-02T03:04:05Z", "loss θ")
-    on_job = (
-        "status",
-        "events",
-        "explain",
-        "logs --rank 0",
-        "scale --workers 3",
-        "suspend",
-        "resume",
-        "delete",
-    )
+    reading = [f"{command} digits" for command in ("status", "events", "explain", "logs --rank 0")]
+    reading += ["--version", "--help", "list"]
+    done = python(COMMANDS, *reading)  # in a process of their own, since they make its imports lazy
+    assert done.stdout.count("exit code 0") == len(reading), done.stderr
+    assert "loss θ" in done.stdout
     commands = [
-        *("--version", "--help", "list", *(f"{command} digits" for command in on_job)),
+        *(f"{command} digits" for command in ("scale --workers 3", "suspend", "resume", "delete")),
         *("submit --ddp --dry-run src/train.py", "submit --ddp src/train.py", "run --dry-run src/train.py"),
         *("init new --template program", "validate new/job.yaml", "submit new/job.yaml"),
     ]
     done = python(COMMANDS, *commands)
     assert done.stdout.count("exit code 0") == len(commands), done.stderr
-    assert "loss θ" in done.stdout
     assert JOB not in fake.objects
     assert JOB.replace("digits", "train") in fake.objects
 

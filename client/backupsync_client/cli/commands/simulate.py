@@ -169,7 +169,7 @@ class SimulationRequest(NamedTuple):
     trace: Path | None
     sizes: tuple[int | None, int | None]
     """The numbers of workers and of backup workers. Each is None unless an option or the manifest sets it."""
-    spec: StragglerSpec
+    spec: "StragglerSpec"
     hours: float | None
     jobs: int
     step_seconds: float
