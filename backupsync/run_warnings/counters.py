@@ -15,6 +15,7 @@ from backupsync import reasons
 from backupsync.batch_ranges import batch_index
 from backupsync.run_warnings.bottleneck import RecentIterations
 from backupsync.run_warnings.evaluation_errors import exception_of, is_lost
+from backupsync.shard_advisor import link_load
 from backupsync.trace import (
     Evaluation,
     Gradient,
@@ -211,12 +212,14 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             return None
         option = None if manifest is None else server_option(manifest, batches_per_epoch)
         traffic = self.timing.traffic
+        machines = max(1, self.timing.machines)
         job = JobFacts(
             spec=None if is_ddp or manifest is None else manifest.get("spec", {}),
             iteration_seconds=median([seconds for seconds, _ in self.steps.updates] or [math.inf]),
             has_length=batches_per_epoch is not None,
             is_on_one_host=traffic is not None and traffic.one_host,
-            exchanged_bytes=None if traffic is None else traffic.worker_bytes * max(1, self.timing.machines),
+            exchanged_bytes=None if traffic is None else traffic.worker_bytes * machines,
+            link_bytes=traffic.worker_bytes * link_load(machines, traffic.shards) if traffic else math.inf,
             has_current_values=self.waiting_since_resume is None or not is_first_manifest,
         )
         recent = breakdown

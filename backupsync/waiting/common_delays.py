@@ -38,6 +38,8 @@ _MIN_EXCHANGED_BYTES: Final = 62_500
 """The fewest bytes that all workers together must exchange per iteration for the report to suggest a fix for
 slow communication. Even a link of 10 Mbit/s carries less within `_MIN_COMMUNICATION_SECONDS`, so a longer
 exchange is not caused by its size."""
+_MAX_COMPRESSED_BITS_PER_SECOND: Final = 2.5e9
+"""The fastest link for which Int8 is recommended. On faster ones, it costs more CPU time than it saves."""
 _TARGET_SHARE: Final = 0.05
 """When a longer interval between evaluations or checkpoints is recommended, it is chosen so that their pauses
 take about this fraction of the time."""
@@ -60,6 +62,13 @@ class JobFacts(NamedTuple):
     suggested fixes then name the setting to change, but no value for it."""
     exchanged_bytes: int | None = None
     """The bytes that all workers together send and receive in an iteration; None if unknown."""
+    link_bytes: float = math.inf
+    """The part of those bytes that crosses the busiest link; infinite if unknown."""
+
+
+def is_slow_enough_for_int8(link_bytes: float, exchange_seconds: float) -> bool:
+    """Whether Int8 pays on a link that carries so many bytes in that time."""
+    return 8 * link_bytes < exchange_seconds * _MAX_COMPRESSED_BITS_PER_SECOND
 
 
 def with_common_delays(breakdown: TimeBreakdown, job: JobFacts, recent: TimeBreakdown) -> TimeBreakdown:
@@ -96,7 +105,7 @@ def _common_delays(breakdown: TimeBreakdown, job: JobFacts) -> Iterator[Finding]
     ratio = breakdown.communication_ratio
     if ratio * job.iteration_seconds >= _MIN_COMMUNICATION_SECONDS and _may_be_limited_by_bandwidth(job):
         message = "exchanging gradients and parameters"
-        yield Finding(cause="communication", ratio=ratio, message=message, remedy=_network_remedy(spec))
+        yield Finding(cause="communication", ratio=ratio, message=message, remedy=_network_remedy(job, ratio))
     if spec is None:
         return
     if ratio := breakdown.evaluation_ratio:
@@ -141,13 +150,18 @@ def _loading_remedy(job: JobFacts, ratio: float) -> str:
     )
 
 
-def _network_remedy(spec: Spec | None) -> str:
+def _network_remedy(job: JobFacts, ratio: float) -> str:
+    spec = job.spec
     if spec is None:
         return (
             "accumulate gradients over several batches under no_sync(), compress them with a DDP "
             "communication hook, or use a faster network"
         )
-    changes = suggestions.auto_shards(spec) or suggestions.int8_compression(spec)
+    changes = suggestions.auto_shards(spec)
+    # This omits transfers that overlap with computing, so the advice errs on the side of no compression.
+    waiting_seconds = ratio * job.iteration_seconds
+    if waiting_seconds < math.inf and is_slow_enough_for_int8(job.link_bytes, waiting_seconds):
+        changes = changes or suggestions.int8_compression(spec)
     if not changes and suggestions.allows_local_steps(spec) and not is_on(spec, features.LOCAL_STEPS):
         return "exchange less often with aggregation.localSteps, or use a faster network"
     return (

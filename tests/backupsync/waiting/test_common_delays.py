@@ -6,7 +6,7 @@ from message_facts import mentions
 
 from backupsync.run_warnings import RunCounters
 from backupsync.spec import parse_manifest
-from backupsync.trace import Iteration, Resumed, Traffic, Waiting
+from backupsync.trace import Gradient, Iteration, Resumed, Traffic, Waiting
 from backupsync.waiting.common_delays import JobFacts, with_common_delays
 from backupsync.waiting.totals import Finding, TimeBreakdown
 
@@ -85,21 +85,42 @@ def test_the_recommended_interval_brings_the_pauses_down_to_a_twentieth():
 
 def test_the_advice_for_the_network_is_a_setting_that_the_job_lacks():
     sharded = spec_with(aggregation={"shards": 2})
-    assert "Int8" in remedies(sharded, communication_ratio=0.5)[0]
+    assert "Int8" in remedies(sharded, communication_ratio=0.5, facts={"link_bytes": 1e6})[0]
+
+
+@pytest.mark.parametrize(("shards", "copies_on_the_link"), [(1, 8), (8, 7 / 8)])
+@pytest.mark.parametrize(("gigabits", "is_advised"), [(1, True), (2.4, True), (2.6, False), (100, False)])
+def test_int8_is_advised_only_for_a_slow_link(gigabits, is_advised, shards, copies_on_the_link):
+    model_bytes = round(gigabits * 1e9 / 8 * 0.5 / 2 / copies_on_the_link)  # both ways take half a second
+    advice = advice_on_the_network(model_bytes, workers=8, shards=shards)
+    assert ("Int8" in advice, "faster network" in advice) == (is_advised, True)
 
 
 @pytest.mark.parametrize(
     ("model_bytes", "workers", "is_advised"), [(1000, 3, False), (15_624, 2, False), (15_625, 2, True)]
 )
 def test_the_network_is_not_blamed_for_a_slow_exchange_of_few_bytes(model_bytes, workers, is_advised):
+    advice = advice_on_the_network(model_bytes, workers, shards=1)
+    assert ("Int8" in advice, "faster network" in advice) == (is_advised, is_advised)
+
+
+def advice_on_the_network(model_bytes, workers, shards):
+    """The advice for a job that communicates for half of each iteration of one second."""
     counters = RunCounters()
-    counters.take(Traffic(at=0, iteration=0, gradient_bytes=model_bytes, parameter_bytes=model_bytes))
+    counters.take(
+        Traffic(at=0, iteration=0, gradient_bytes=model_bytes, parameter_bytes=model_bytes, shards=shards)
+    )
+    for rank in range(workers):
+        counters.take(
+            Gradient(
+                at=0, iteration=0, rank=rank, attempt=0, ticket=rank, outcome="accepted", compute_seconds=0.5
+            )
+        )
     sizes = {"required": workers, "accepted": workers, "live": workers, "examples": 0}
     counters.take(Iteration(at=0, iteration=0, seconds=1.0, apply_seconds=0.0, **sizes))
     counters.take(Waiting(at=0, iteration=1, seconds=100, communication_seconds=50, loading_seconds=0))
-    manifest = {"spec": spec_with(aggregation={"shards": 2})}
-    advice = " ".join(finding.remedy for finding in counters.breakdown(manifest, 100).findings)
-    assert ("Int8" in advice, "faster network" in advice) == (is_advised, is_advised)
+    manifest = {"spec": spec_with(aggregation={"shards": shards})}
+    return " ".join(finding.remedy for finding in counters.breakdown(manifest, 100).findings)
 
 
 def test_a_ddp_job_is_advised_to_change_its_script():

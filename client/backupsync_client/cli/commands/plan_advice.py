@@ -1,6 +1,6 @@
 """Combines the advisors for `backupsync plan`: shards, local steps, N and b, and balanced batches."""
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec import structs
 
@@ -17,10 +17,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.report.advisor_inputs import StepStats, TraceStats
 from backupsync.shard_advisor import MIN_PART_BYTES, ExchangeModel, ShardAdvice, link_load
 from backupsync.spec import suggestions
-
-_MAX_COMPRESSED_BITS_PER_SECOND: Final = 2.5e9
-"""The highest network speed at which `backupsync plan` recommends Int8 compression. On faster links, it costs
-more CPU time than it saves in transfers."""
+from backupsync.waiting.common_delays import is_slow_enough_for_int8
 
 
 class Network(NamedTuple):
@@ -104,7 +101,7 @@ def _compression_pays(
     else:  # more local steps are only recommended to a job that waits
         mostly_waits = steps.local_steps > run.job.spec.aggregation.steps
     copies = link_load(machines, shards.recommended.shards, dedicated=shards.dedicated)
-    is_slow_link = copies * traffic.worker_bytes * 8 < exchange * _MAX_COMPRESSED_BITS_PER_SECOND
+    is_slow_link = is_slow_enough_for_int8(copies * traffic.worker_bytes, exchange)
     return mostly_waits and is_slow_link and bool(suggestions.int8_compression(run.job.spec))
 
 
