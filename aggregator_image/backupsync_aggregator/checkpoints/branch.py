@@ -46,7 +46,7 @@ class NewRun(NamedTuple):
 
 
 def copy_source(spec: JobSpec, run: NewRun, directory: Checkpoints) -> list[Remark]:
-    """Make the checkpoint that `checkpoint.from` names the first one in `directory`; return any warnings.
+    """Copy the checkpoint of `checkpoint.from` into `directory`, and return any warnings.
 
     Raises BackupSyncError, and writes nothing, if the manifest cannot continue that checkpoint.
     """

@@ -79,12 +79,7 @@ class NoSpace(CheckpointError):  # noqa: N818 -- a state of the volume
 
 
 class Claims:
-    """The lock files of a checkpoint directory, which let only the newest aggregator write to it.
-
-    Each aggregator claims the directory by creating a file named after its epoch, a number that each
-    replacement of the aggregator raises. The highest epoch owns the directory. This class also provides the
-    temporary folders in which files are prepared.
-    """
+    """The claims that let only the newest aggregator write to a directory, and its scratch folders."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -99,11 +94,7 @@ class Claims:
 
     @property
     def epoch(self) -> int:
-        """The number under which this aggregator has locked the checkpoint directory.
-
-        Each replacement of the aggregator has a higher one. Raises CheckpointError if `claim` has not been
-        called yet.
-        """
+        """The epoch that this aggregator has claimed. Raises CheckpointError before `claim`."""
         if self._epoch is None:
             raise CheckpointError(
                 f"{self.path}: cannot write before this aggregator has locked the directory"
@@ -111,19 +102,11 @@ class Claims:
         return self._epoch
 
     def highest_claim(self) -> int:
-        """Return the highest number under which an aggregator has locked the directory, or 0 if none has.
-
-        Each replacement of the aggregator has a higher number. Raises CheckpointError if the lock files
-        cannot be listed.
-        """
+        """Return the highest claimed epoch, or 0."""
         return highest_claim(self._claim_files())
 
     def owners(self) -> dict[int, str | None]:
-        """Return the owner named in each of the checkpoint directory's lock files, by the lock's number.
-
-        Each replacement of the aggregator locks under a higher number. An owner is None if its file is empty
-        or unreadable. Raises CheckpointError if the files cannot be listed.
-        """
+        """Return the owner of each claim by epoch; None if its file is empty or unreadable."""
         return {epoch: self._owner_of(epoch) for epoch in claimed_epochs(self._claim_files())}
 
     def _claim_files(self) -> list[str]:
@@ -147,16 +130,12 @@ class Claims:
         return owner if isinstance(owner, str) else None
 
     def claim(self, epoch: int, owner: str) -> None:
-        """Lock the checkpoint directory for this aggregator, under the number `epoch`.
-
-        Each replacement of the aggregator has a higher number. `owner` is a readable name for the lock file.
-        Raises Fenced if this or a higher number has already locked the directory. The temporary folders of
-        earlier aggregators are removed, so that their unfinished writes fail.
-        """
+        """Claim `epoch` for `owner`. Raises Fenced if this or a higher one is taken."""
         self._create_claim(epoch, owner)
         self._epoch = epoch
         self._owner = owner
         self._marker = self._read_marker()
+        # The unfinished writes of earlier aggregators then fail.
         self._clear_scratch()
 
     def _create_claim(self, epoch: int, owner: str) -> None:
@@ -176,10 +155,7 @@ class Claims:
             raise self._fenced(epoch, highest)
 
     def verify_claim(self) -> None:
-        """Check that this aggregator still holds the lock, and take it again if its file was deleted.
-
-        Raises Fenced if another aggregator has taken over, and CheckpointError if the lock cannot be written.
-        """
+        """Raise Fenced if another aggregator has taken over, and make a deleted claim again."""
         with self._verifying:  # a background write checks too
             highest = self.highest_claim()
             if highest < self.epoch:
@@ -210,11 +186,7 @@ class Claims:
         return folder
 
     def _write_owner(self, epoch: int, owner: str) -> None:
-        """Write the owner's name into the checkpoint directory's lock file with the number `epoch`.
-
-        A full volume is no error: an empty file also locks out older aggregators, and the name is written
-        later.
-        """
+        """Write the owner into a claim. On a full volume that waits, as an empty file fences too."""
         text = json.dumps({"epoch": epoch, "owner": owner})
         try:
             with (self._folder / claim_file(epoch)).open("r+", encoding="utf-8") as file:
@@ -265,8 +237,7 @@ class LoadedCheckpoint:
     """The model, optimizer state and job progress that were read from a checkpoint, and which one it was."""
 
     model_state: ModelState | SavedState
-    """The model's tensors and the optimizer's state. In a job with shards, no process holds the whole model,
-    so this is a `SavedState` whose tensors are still mapped from the checkpoint's files."""
+    """With shards, no process holds the whole model, so the tensors are still mapped from the files."""
     progress: dict[str, Any]
     iteration: int
     path: Path
@@ -310,10 +281,7 @@ class CheckpointTimes:
 
 
 class CheckpointDirectory(Claims):
-    """Saves, loads and prunes a job's checkpoints and model files in a directory on a file system.
-
-    Its methods raise CheckpointError if the directory cannot be read or written.
-    """
+    """Saves, loads and prunes a job's checkpoints and model files in a directory on a file system."""
 
     def __init__(self, path: Path, keep: int, keep_every_seconds: float | None = None) -> None:
         super().__init__(Path(path))
@@ -328,11 +296,7 @@ class CheckpointDirectory(Claims):
             raise self._unwritable("", error) from error
 
     def save(self, iteration: int, model_state: State | StateCopy, progress: dict[str, Any]) -> Path:
-        """Write the checkpoint after `iteration` updates and return its folder; `progress` is any JSON.
-
-        Raises CheckpointError if the write fails, which leaves the directory unchanged, and Fenced if a newer
-        aggregator has taken over.
-        """
+        """Write the checkpoint after `iteration` updates, or change nothing; `progress` is any JSON."""
         with self._publishing(f"checkpoint {iteration}") as scratch:
             key = CheckpointKey(self.epoch, iteration)
             write_checkpoint(scratch, key, model_state, progress)
@@ -351,12 +315,9 @@ class CheckpointDirectory(Claims):
         on_schema: Callable[[Schema, OptimizerDescription | None], None] | None = None,
         iteration: int | None = None,
     ) -> LoadedCheckpoint | None:
-        """Load the newest intact checkpoint, or the one at `iteration`; return None if there is none.
+        """Load the newest intact checkpoint, or the one at `iteration` even if abandoned; None if none.
 
-        With `iteration`, checkpoints that an earlier rollback has set aside are considered too. `on_schema`
-        is called with the description of the model's tensors before they are read into memory. Raises
-        CheckpointError if all candidates are damaged, or if the checkpoint was written with a different
-        optimizer.
+        Raises CheckpointError if all are damaged, or have a different optimizer. See `load_first_intact`.
         """
         listing = self.listing()
         keys = listing.current if iteration is None else listing.at(iteration)
@@ -377,11 +338,7 @@ class CheckpointDirectory(Claims):
             ) from error
 
     def make_newest(self, chosen: CheckpointKey) -> None:
-        """Roll back to the checkpoint `chosen`, so that the job resumes from it.
-
-        Later checkpoints are renamed as abandoned. Those up to `chosen` that an earlier rollback had
-        abandoned get their names back.
-        """
+        """Roll back to `chosen`: abandon the later checkpoints, and restore abandoned ones up to it."""
         self.verify_claim()
         listing = self.listing()
         self.delete(self._abandoned(key).name for key in listing.obsolete)
@@ -394,19 +351,15 @@ class CheckpointDirectory(Claims):
         self._intact = self.path / chosen.name
 
     def abandon_model(self, name: str) -> None:
-        """Rename a model file as abandoned after a rollback, so that it is not taken for the result.
-
-        Raises CheckpointError if that fails, and Fenced if a newer aggregator has taken over.
-        """
+        """Rename a model file as abandoned after a rollback, so that it is not taken for the result."""
         self.verify_claim()
         self._rename(name, ABANDONED + name)
 
     def checkpoints_by_usefulness(self) -> list[Path]:
-        """Return the checkpoint folders in the order in which to delete them when space is short.
+        """Return the checkpoints that are not abandoned, in the order in which to delete them.
 
-        First come the damaged ones, then the ordinary older ones, then those kept for
-        `checkpoint.keepEverySeconds`, and last the one to resume from. Checkpoints abandoned by a rollback
-        are left out.
+        First come the damaged ones, then the older ones, then those kept for `keepEverySeconds`, and last the
+        one to resume from.
         """
         keys = {folder: key for key, folder in reversed(self._checkpoints())}
         folders = list(keys)
@@ -418,11 +371,7 @@ class CheckpointDirectory(Claims):
         return [*folders[position + 1 :], *older, folders[position]]
 
     def delete(self, names: Iterable[str]) -> None:
-        """Delete the named checkpoints or model files, and ignore those that cannot be deleted.
-
-        Raises Fenced if a newer aggregator has taken over, and CheckpointError if the lock cannot be
-        checked.
-        """
+        """Delete the named checkpoints or model files, and ignore those that cannot be deleted."""
         self.verify_claim()
         for name in names:
             if CheckpointKey.of(name.removeprefix(ABANDONED)):
@@ -438,10 +387,7 @@ class CheckpointDirectory(Claims):
         return b""
 
     def read(self, name: str, size: int) -> bytes:
-        """Return the first `size` bytes of a file in the checkpoint directory, or b"" if it is missing.
-
-        Raises CheckpointError if it exists and cannot be read.
-        """
+        """Return the first `size` bytes of a file, or b"" if it is missing."""
         try:
             with (self.path / name).open("rb") as file:
                 return file.read(size)
@@ -451,12 +397,7 @@ class CheckpointDirectory(Claims):
             raise CheckpointError(f"{self.path / name}: cannot be read: {error.strerror}") from error
 
     def save_files(self, write: Callable[[Path], list[str]]) -> list[Path]:
-        """Add model files to the checkpoint directory, each one atomically, and return their paths.
-
-        `write` creates them in the temporary folder that it is given, and returns their names. Files that
-        they make obsolete are deleted. Raises CheckpointError if the write fails, and Fenced if a newer
-        aggregator has taken over.
-        """
+        """Publish atomically each file that `write` creates in a scratch folder, and delete stale ones."""
         with self._publishing("the model") as scratch:
             names = write(scratch)
             self.verify_claim()
@@ -469,10 +410,7 @@ class CheckpointDirectory(Claims):
 
     @contextmanager
     def _publishing(self, what: str) -> Iterator[Path]:
-        """Yield a temporary folder in which to prepare checkpoint or model files, and delete it afterwards.
-
-        An OSError in the block becomes a CheckpointError. Raises Fenced if a newer aggregator has taken over.
-        """
+        """Yield a scratch folder, and delete it afterwards. An OSError becomes a CheckpointError."""
         self.verify_claim()
         scratch: Path | None = None
         try:
@@ -523,10 +461,9 @@ def write_checkpoint(
     progress: dict[str, Any],
     place: str | None = None,
 ) -> list[str]:
-    """Write a checkpoint into an empty folder; return the names of its new files, the checksum file last.
+    """Write a checkpoint into an empty folder; return its new files' names, the checksum file last.
 
-    `progress` is the job's state, which is stored in the JSON metadata. `place` names the folder in the job's
-    checkpoints to which shards write their own files. By default, that is `folder` itself. Raises OSError.
+    `place` is the name under which shards write their own files, by default that of `folder`.
     """
     contents = contents_of(model, place or folder.name)
     for leftover in folder.iterdir():  # by the other shards, if one of them has failed
@@ -554,10 +491,10 @@ def load_first_intact(
     fetch: Callable[[Path], AbstractContextManager[Path]] = nullcontext,
     on_schema: Callable[[Schema, OptimizerDescription | None], None] | None = None,
 ) -> LoadedCheckpoint | None:
-    """Load the first of `checkpoints` that is intact; `fetch` provides each one as a local folder.
+    """Load the first of `checkpoints` that is intact; `fetch` provides each as a local folder.
 
-    `on_schema` is called with the model's schema before the tensors are read into memory. Returns None if the
-    list is empty, and raises NoIntactCheckpoint if all are damaged.
+    `on_schema` is called before the tensors are read into memory. Raises NoIntactCheckpoint if all are
+    damaged.
     """
     skipped: list[str] = []
     for key, path in checkpoints:
@@ -578,10 +515,7 @@ def load_first_intact(
 
 
 def read_checkpoint(folder: Path) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-    """Return a checkpoint's JSON metadata and its memory-mapped tensors, with any per-shard files merged.
-
-    Raises DamagedCheckpoint, OSError or ValueError if it is damaged, and CheckpointError if merging fails.
-    """
+    """Return a checkpoint's document and memory-mapped tensors. Raises like `verify_checkpoint`."""
     document = verify_checkpoint(folder)
     if not is_sharded(document):
         return with_current_names(document, load_file(folder / STATE))
@@ -597,11 +531,7 @@ def read_checkpoint(folder: Path) -> tuple[dict[str, Any], dict[str, torch.Tenso
 
 
 def verify_checkpoint(folder: Path) -> dict[str, Any]:
-    """Verify the SHA-256 checksums of a checkpoint's files, and return its JSON metadata.
-
-    Raises DamagedCheckpoint if a checksum is wrong or missing, and OSError or ValueError if a file cannot be
-    read or parsed.
-    """
+    """Verify the checksums, and return the document. Raises DamagedCheckpoint, OSError or ValueError."""
     lines = (folder / SUMS).read_text(encoding="ascii").removesuffix("\n").split("\n")
     sums = {name: digest for digest, _, name in (line.partition("  ") for line in lines)}
     if (

@@ -22,27 +22,19 @@ from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.tensor_files import write_tensors
 
 _KEY: Final = "backupsync.iteration"
-"""The safetensors metadata key that holds the iteration whose parameters are being evaluated. It is stored in
-files, so it must not change."""
+"""The metadata key of the evaluated iteration. It is stored in files, so it must not change."""
 
 _log = logging.getLogger(__name__)
 
 
 def write_evaluated_model(held: HeldModel, folder: Path) -> list[str]:
-    """Write the parameters that are being evaluated into `folder`; return the file's name in a list.
-
-    Raises OSError.
-    """
+    """Write the parameters that are being evaluated into `folder`, and return the file's name."""
     write_tensors(folder / EVALUATING, held.evaluated(), {"format": "pt", _KEY: str(held.iteration)})
     return [EVALUATING]
 
 
 class EvaluatedModelFile:
-    """The file beside the checkpoints that holds the parameters of an unfinished evaluation.
-
-    A resumed job uses it to repeat that evaluation, so it exists only while the newest checkpoint needs it. A
-    failure to read or delete it is logged, and does not end the job.
-    """
+    """The file, which exists only while the newest checkpoint needs it. Its failures end no job."""
 
     def __init__(self, directory: CheckpointDirectory | CheckpointStore) -> None:
         self._directory = directory
@@ -52,10 +44,7 @@ class EvaluatedModelFile:
         return re.search(rf'"{_KEY}": ?"{iteration}"'.encode(), self._head()) is not None
 
     def delete(self) -> bool:
-        """Delete the saved parameters of an unfinished evaluation; return whether there were any.
-
-        Raises Fenced if a newer aggregator has taken over.
-        """
+        """Delete the file, and return whether there was one."""
         if not self._head():
             return False
         try:
@@ -65,10 +54,7 @@ class EvaluatedModelFile:
         return True
 
     def load(self, iteration: int, schema: Schema) -> dict[str, torch.Tensor] | None:
-        """Return the memory-mapped `state_dict` that was saved for the evaluation of `iteration`.
-
-        Returns None if the file is missing or damaged, or belongs to another iteration or model.
-        """
+        """Return the memory-mapped `state_dict` of `iteration`; None if the file does not hold it intact."""
         if not self.holds(iteration):
             return None
         try:

@@ -26,11 +26,9 @@ from backupsync_aggregator.tensors.optimizer_trial import full_bytes, trial_stat
 _BLOCK_BYTES: Final = 4096
 """The assumed size of a block. A file system rounds each file up to whole blocks, and a folder takes one."""
 _DESCRIPTION_BYTES: Final = 160
-"""The bytes assumed for one tensor's dtype, shape and offsets in a safetensors header or in a checkpoint's
-JSON metadata, not counting its name."""
+"""The bytes assumed for a tensor's dtype, shape and offsets in a header or document, without its name."""
 _PROGRESS_BYTES: Final = 16 * 1024
-"""The bytes assumed for the training progress in a checkpoint's JSON metadata: the position in the data, the
-counters and the recent step times."""
+"""The bytes assumed for the progress: the position in the data, the counters and recent step times."""
 _PROGRESS_BYTES_PER_WORKER: Final = 5 * 1024
 _ASSUMED_COPIES: Final = 2
 """The state assumed for an optimizer that does not run on stand-ins, in copies of the weights: Adam's."""
@@ -44,10 +42,7 @@ class _Tensor(NamedTuple):
 def file_sizes(
     spec: JobSpec, schema: Schema, program_optimizer: OptimizerDescription | None = None
 ) -> FileSizes:
-    """Return upper bounds for the sizes in bytes of a job's checkpoints and model files.
-
-    The manifest's optimizer settings must already have been checked against the model.
-    """
+    """Return upper bounds for a job's files. Its optimizer must have been checked against the model."""
     weights = list(_weights(spec, schema))
     model = _model_bytes(
         _Tensor(name, elements(entry) * ITEM_BYTES[entry.dtype])
@@ -129,10 +124,7 @@ def _state_bytes(entry: TensorEntry) -> int:
 def _optimizer_state(
     spec: JobSpec, schema: Schema, program_optimizer: OptimizerDescription | None, *, step: bool = True
 ) -> Iterator[_Tensor]:
-    """Yield the name and size of each tensor of the optimizer's state, without allocating it.
-
-    Most state exists only after a step, so `step=False` gives the state at iteration 0.
-    """
+    """Yield the optimizer's state without allocating it. Most of it exists only after a `step`."""
     scheduled: tuple[dict[str, Any], ...] = ()
     if spec.aggregation.steps == 1:  # a momentum schedule determines which state exists
         scheduled = LearningRate(spec.training, spec.reference_workers, 1, program_optimizer).at(0, 1).groups

@@ -8,15 +8,13 @@ from backupsync.launch_config import PodGracePeriods
 from backupsync.reasons import Remark
 
 SHARD_MOVE_SHARE: Final = 1 / 3
-"""The fraction of `suspendGraceSeconds` in which a terminating shard may hand its state to a new pod. The
-rest of its grace period is kept for writing a checkpoint if that fails."""
+"""The share of `suspendGraceSeconds` for a shard's move. The rest is for a checkpoint if that fails."""
 _ADVISED_CHECKPOINTS: Final = 2
-"""The grace period that a warning recommends, as a multiple of the time that one checkpoint takes. An evicted
-shard may spend a third of that period trying to move to a new pod. With 2, the rest still fits a checkpoint
-that takes a third longer than measured."""
+"""The recommended grace period, in checkpoint times. An evicted shard may spend a third of it on a move, and
+the rest still fits a checkpoint that takes a third longer than measured.
+"""
 _ROUNDING_SECONDS: Final = 10
-"""A recommended grace period is rounded up to a multiple of this, so that the recommendation does not change
-with every checkpoint."""
+"""The recommendation is rounded up to this, so that it does not change with every checkpoint."""
 _POD_FIELD: Final = "spec.{}.template.spec.terminationGracePeriodSeconds"
 
 
@@ -29,10 +27,7 @@ class CheckpointTime(NamedTuple):
 
 
 def _seconds_by_eviction(suspend_seconds: float, pods: PodGracePeriods | None) -> dict[str, float]:
-    """Return the seconds that each kind of eviction leaves for a checkpoint, by its phrase for a warning.
-
-    `pods` is None for a local job, which has no evictions.
-    """
+    """Return the seconds that each kind of eviction leaves, by its phrase; none for a local job."""
     if pods is None:
         return {}
     available = {"an eviction of the aggregator": float(pods.aggregator)}
@@ -43,20 +38,14 @@ def _seconds_by_eviction(suspend_seconds: float, pods: PodGracePeriods | None) -
 
 
 def eviction_seconds(suspend_seconds: float, pods: PodGracePeriods | None) -> float:
-    """Return the least seconds that an eviction of the aggregator or a shard leaves for a checkpoint.
-
-    For a local job, whose `pods` is None, that is `suspend_seconds`, the job's `suspendGraceSeconds`.
-    """
+    """Return the least seconds that an eviction leaves for a checkpoint; locally, `suspend_seconds`."""
     return min(_seconds_by_eviction(suspend_seconds, pods).values(), default=suspend_seconds)
 
 
 def grace_warning(
     checkpoint: CheckpointTime, suspend_seconds: float, pods: PodGracePeriods | None
 ) -> Remark | None:
-    """Return a warning if an eviction leaves too little time for a checkpoint, or None.
-
-    `suspend_seconds` is the job's `suspendGraceSeconds`. `pods` is None for a local job.
-    """
+    """Return a warning if an eviction leaves too little time for a checkpoint, or None."""
     too_short = [
         f"{round(seconds, 1):g} s for {stop}"
         for stop, seconds in _seconds_by_eviction(suspend_seconds, pods).items()
@@ -73,11 +62,7 @@ def grace_warning(
 
 
 def _remedy(checkpoint_seconds: float, suspend_seconds: float, pods: PodGracePeriods) -> str:
-    """Return advice on which grace periods in the manifest to raise, so that a checkpoint fits.
-
-    It gives one value for all fields, because raising only `suspendGraceSeconds` leaves an evicted shard less
-    time.
-    """
+    """Advise one value for all fields. Raising only `suspendGraceSeconds` leaves a shard less time."""
     needed_seconds = _ROUNDING_SECONDS * math.ceil(
         _ADVISED_CHECKPOINTS * checkpoint_seconds / _ROUNDING_SECONDS
     )

@@ -6,16 +6,12 @@ from typing import Final
 PAUSE_SECONDS: Final = 10.0
 """The minimum time between two of the extra checkpoints that follow a node's preemption notice."""
 PAUSE_FACTOR: Final = 4.0
-"""The least training time between two of the extra checkpoints that follow a preemption notice, as a multiple
-of the time that the last one took."""
+"""The same, as a multiple of the time that the last one took."""
 PREEMPTION_WINDOW_SECONDS: Final = 600.0
 
 
 class CheckpointInterval:
-    """Decides when a job's regular checkpoints are due, by iterations or by seconds.
-
-    The seconds are real ones, even in a job that runs in simulated time.
-    """
+    """Decides when regular checkpoints are due. Its seconds are real ones, even in virtual time."""
 
     def __init__(self, iterations: int | None, seconds: float | None) -> None:
         self._iterations = iterations
@@ -36,29 +32,21 @@ class CheckpointInterval:
         return " and ".join(name for name, value in values.items() if value is not None)
 
     def change(self, iterations: int | None, seconds: float | None) -> bool:
-        """Set the iterations and seconds between checkpoints; return whether either has changed.
-
-        They count from the previous checkpoint, so one that is now overdue follows the next iteration.
-        """
+        """Set the intervals, which count from the previous checkpoint; return whether they changed."""
         differs = (iterations, seconds) != (self._iterations, self._seconds)
         self._iterations = iterations
         self._seconds = seconds
         return differs
 
     def restart(self, iteration: int) -> None:
-        """Start counting towards the next checkpoint, after one was attempted or loaded at `iteration`.
-
-        The clock starts only at the next `poll`, so that the time to write or load does not count.
-        """
+        """Start counting after a checkpoint was attempted or loaded at `iteration`."""
         self._attempted_iteration = iteration
         self._seen_iteration = iteration
+        # The clock starts at the next `poll`, so that the time to write or load does not count.
         self._since = None
 
     def poll(self, iteration: int, now: float) -> bool:
-        """Return whether a regular checkpoint is due at `iteration` and at the time `now`, in seconds.
-
-        It is never due if the iteration has not changed since the previous `poll` or `restart`.
-        """
+        """Return whether a checkpoint is due, which it is only if the iteration has changed."""
         if self._since is None:
             self._since = now
         if iteration == self._seen_iteration:
@@ -87,10 +75,7 @@ class PreemptionSchedule:
         self._until = 0.0
 
     def observe(self, notice: str, now: float) -> bool:
-        """Note the current preemption notice, and return whether to write a checkpoint at the time `now`.
-
-        `notice` is a text that identifies the warning that a node will be removed; empty if there is none.
-        """
+        """Note the current preemption notice, or "", and return whether to write a checkpoint now."""
         if notice != self._notice:
             self._notice = notice
             self._until = now + PREEMPTION_WINDOW_SECONDS
@@ -98,9 +83,6 @@ class PreemptionSchedule:
         return now >= self._next
 
     def record_attempt(self, begin: float, end: float) -> None:
-        """Schedule the next extra checkpoint after a preemption notice, given the last one's start and end.
-
-        None is scheduled later than `PREEMPTION_WINDOW_SECONDS` after the notice.
-        """
+        """Schedule the next extra checkpoint, given the last one's start and end."""
         following = end + max(PAUSE_SECONDS, PAUSE_FACTOR * (end - begin))
         self._next = following if following <= self._until else math.inf

@@ -37,8 +37,7 @@ from backupsync_aggregator.tensors.model_state import ModelState
 MAY_LACK_BUFFERS: Final = "may_lack_buffers"
 """The entry that `with_current_names` adds to the progress of a checkpoint that needs `with_buffers`."""
 _HEADER_BYTES: Final = 1 << 20
-"""How many bytes to read from the start of a trace file to get its whole header line. That line contains the
-manifest, which has at most about 100 kB."""
+"""Enough for a trace's header line, which contains the manifest of at most about 100 kB."""
 _OTHER_EXAMPLES: Final = Remark(
     reasons.DATA_LOADING_CHANGED,
     "the version that wrote the checkpoint read a stream differently if it seeds a global random generator, "
@@ -108,10 +107,9 @@ def migrate_progress(
     first_header: Header | None = None,
     read_head: Callable[[str, int], bytes] = lambda *_: b"",
 ) -> MigratedProgress:
-    """Infer what the part of a checkpoint that is not tensors does not record. Raises BackupSyncError.
+    """Infer what an old checkpoint's progress does not record. Raises BackupSyncError.
 
-    `first_header` is that of the trace with which the job started, if it still exists. `read_head` returns
-    the first bytes of a file in the checkpoint directory.
+    `first_header` is that of the job's first trace, and `read_head` reads a file beside the checkpoints.
     """
     progress = dict(stored)
     warnings = []
@@ -152,11 +150,7 @@ def _batching(progress: Mapping[str, Any], spec: JobSpec, first_header: Header |
 
 
 def _infer_batch_size(progress: Mapping[str, Any], spec: JobSpec, first_size: int | None) -> int:
-    """Infer a checkpoint's batch size from the counts of examples and mini-batches in its `progress`.
-
-    `first_size` is the batch size with which the job started, if known. Raises BackupSyncError if no size
-    fits.
-    """
+    """Infer the batch size from the counts in `progress`; the job started with `first_size`, if known."""
     current_size = spec.training.batch_size
     examples: int = progress.get("examples", 0)
     batches: float | None = progress.get("schedule", {}).get("gradients")
@@ -187,10 +181,7 @@ def _evaluations(progress: Mapping[str, Any], spec: JobSpec) -> SavedEvaluations
 
 
 def _count_scheduled(progress: Mapping[str, Any], spec: JobSpec) -> int:
-    """Return how many evaluations were scheduled up to a checkpoint, if its last update scheduled one.
-
-    Returns 0 if that update scheduled none.
-    """
+    """Return how many evaluations were scheduled, if a checkpoint's last update scheduled one; else 0."""
     evaluation = spec.training.evaluation
     iteration: int = progress.get("iteration", 0)
     if evaluation.every_iterations and not iteration % evaluation.every_iterations:
@@ -235,10 +226,7 @@ class _Snapshot(Struct):
 
 
 def _data_shards(progress: Mapping[str, Any], spec: JobSpec) -> tuple[dict[int, SavedShard], bool]:
-    """Return all data shards of a stream, and whether the positions of some are only estimated.
-
-    The mini-batches that the checkpoint does not account for are divided evenly among the missing ones.
-    """
+    """Return all data shards of a stream, and whether the positions of some are only estimated."""
     stored = msgspec.convert(progress["stream"]["shards"], dict[int, _ShardWithState], str_keys=True)
     totals = set()
     for shard in stored.values():
@@ -249,6 +237,7 @@ def _data_shards(progress: Mapping[str, Any], spec: JobSpec) -> tuple[dict[int, 
     known = {index: shard for index, shard in stored.items() if index < total}
     missing = total - len(known)
     unaccounted = max(0, finished_batches(progress) - sum(shard.position for shard in known.values()))
+    # The mini-batches that the checkpoint does not account for are divided evenly among the missing shards.
     estimate = _ShardWithState(unaccounted // max(1, missing), None)
     shards = {}
     for index in range(total):

@@ -64,10 +64,6 @@ def _value_of(name: str, tensors: Mapping[str, torch.Tensor]) -> torch.Tensor:
 
 
 def cast_to_state(value: torch.Tensor, entry: TensorEntry) -> torch.Tensor:
-    """Return `value` in the dtype in which the aggregator stores the tensor `entry`.
-
-    If the tensor's shape has changed, return zeros of the new shape, which stand in until a worker sends a
-    value with its next gradient.
-    """
+    """Return `value` in the state's dtype, or zeros for a new shape until a worker sends a value."""
     dtype = state_dtype(entry)
     return value.to(dtype) if tuple(value.shape) == entry.shape else torch.zeros(entry.shape, dtype=dtype)

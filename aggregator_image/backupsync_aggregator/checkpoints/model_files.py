@@ -29,25 +29,18 @@ from backupsync_aggregator.tensors.model_state import ModelState
 
 _METADATA: Final = {"format": "pt"}
 HEAD_BYTES: Final = 16384
-"""How many bytes to read from the start of a model's safetensors file to be sure of getting all its
-metadata."""
+"""Enough of the start of a model's file to hold all its metadata."""
 
 
 def state_dict(state: State, *, averaged: bool) -> Tensors:
-    """Return the `state_dict` of the model that `state` holds, in the model's own dtypes.
-
-    With `averaged`, it is that of the model's moving average (EMA).
-    """
+    """Return the `state_dict` of the model, or of its moving average, in the model's own dtypes."""
     if not isinstance(state, ModelState):
         return state.state_dict(averaged=averaged)
     return named_tensors(state, state.evaluation_section() if averaged else state.published())
 
 
 def named_tensors(state: ModelState, moving: Buffer) -> dict[str, torch.Tensor]:
-    """Return the model's `state_dict`, with the values that training changes taken from `moving`.
-
-    `moving` is the flat bytes of the trainable parameters and buffers. The frozen tensors come from `state`.
-    """
+    """Return the `state_dict` with the section `moving`, and with the frozen tensors of `state`."""
     pairs = (*_tensors(state.schema.moving, moving), *_tensors(state.schema.frozen, state.frozen_section()))
     return {name: tensor for slot, tensor in pairs for name in (slot.entry.name, *slot.entry.aliases)}
 
@@ -55,11 +48,7 @@ def named_tensors(state: ModelState, moving: Buffer) -> dict[str, torch.Tensor]:
 def write_models(
     state: State, folder: Path, iteration: int | None = None, origin: Mapping[str, str] | None = None
 ) -> list[str]:
-    """Write the model and any moving average (EMA) of it into an empty `folder`; return the files' names.
-
-    The files' metadata gets `iteration`, and `origin` (see `origin_metadata`).
-    Raises OSError.
-    """
+    """Write the model and any moving average into an empty `folder`, and return the files' names."""
     metadata = {**_METADATA, **(origin or {})}
     if iteration is not None:
         metadata[ITERATION_KEY] = str(iteration)
@@ -71,11 +60,7 @@ def write_models(
 
 
 def stale_files(written: list[str]) -> list[str]:
-    """Return the model files to delete once the files `written` are in place.
-
-    If a final model was written without a moving average (EMA), an older EMA file would be mistaken for its
-    own.
-    """
+    """Return the files that `written` makes stale: an older average would pass for the new model's."""
     return [AVERAGED] if MODEL in written and AVERAGED not in written else []
 
 
@@ -105,26 +90,17 @@ class BestModel(NamedTuple):
     state_dict: Callable[[], Tensors]
 
     def write(self, folder: Path, origin: Mapping[str, str] | None = None) -> list[str]:
-        """Write the best model's file, with its score, into `folder`; return a list of that one file name.
-
-        `origin` is further metadata for the file. Raises OSError.
-        """
+        """Write the model with its score and `origin` into `folder`, and return the file's name."""
         metadata = {**_METADATA, BEST_KEY: msgspec.json.encode(self.best).decode(), **(origin or {})}
         write_tensors(folder / BEST, self.state_dict(), metadata)
         return [BEST]
 
 
 class BestModelTracker:
-    """Keeps track of the model with the best evaluation score.
-
-    It holds on to parameters while they are evaluated, and to the best ones until they are written to a file.
-    """
+    """Holds parameters while they are evaluated, and the best ones until they are written."""
 
     def __init__(self, spec: BestSpec | None = None, head: bytes = b"", *, holds: bool = True) -> None:
-        """Start from the score of the saved best model; `head` is the start of its file, or empty.
-
-        `holds` says whether the job needs the parameters that are being evaluated.
-        """
+        """`head` is the start of the best model's file; `holds` says if evaluated parameters are needed."""
         self.written = _parse_score(head)
         self.unwritten: BestModel | None = None
         self._spec = spec
@@ -138,10 +114,7 @@ class BestModelTracker:
         iteration: int = 0,
         program_state: Mapping[str, torch.Tensor] | None = None,
     ) -> None:
-        """Keep the parameters that are being evaluated, to save them as the best or to evaluate them again.
-
-        `state_dict` returns them, as they were at `iteration`. `program_state` is copied.
-        """
+        """Keep the parameters that are being evaluated, to save them as the best or evaluate again."""
         if self._holds:
             copied = {name: tensor.clone() for name, tensor in (program_state or {}).items()}
             self.held = HeldModel(iteration, state_dict, copied)
@@ -153,10 +126,8 @@ class BestModelTracker:
         self.hold(lambda: state_dict, iteration, program_state)
 
     def record_evaluation(self, line: Evaluation) -> None:
-        """Keep the evaluated parameters as the best model if this result is the best; else drop them.
-
-        Those of a cancelled or lost evaluation stay, so that this job or the resumed one can repeat it.
-        """
+        """Keep the evaluated parameters as the best model if this result is the best; else drop them."""
+        # The parameters stay, so that this job or the resumed one can repeat the evaluation.
         if line.error in CANCELLED_EVALUATIONS or is_lost(line.error):
             return
         spec = self._spec
@@ -204,11 +175,7 @@ class BestModelTracker:
         return reasons.Remark(reasons.NO_BEST_MODEL, fact, remedy)
 
     def not_evaluated(self, iteration: int, at: float) -> Noticed | None:
-        """Return a warning that the interrupted evaluation of `iteration` cannot be repeated.
-
-        `at` is the warning's timestamp. Returns None if the job keeps no best model, or if the saved one is
-        from that iteration or a later one.
-        """
+        """Return a warning if the best model may miss the interrupted evaluation of `iteration`."""
         if self._spec is None or (self.written is not None and self.written.iteration >= iteration):
             return None
         fact = (

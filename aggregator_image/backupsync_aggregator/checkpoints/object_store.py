@@ -45,10 +45,7 @@ from backupsync_aggregator.checkpoints.serialization import State, StateCopy
 
 
 class CheckpointStore:
-    """Saves and loads a job's checkpoints and model files in an object store, such as S3.
-
-    It has the same guarantees and errors as `CheckpointDirectory`, which uses a file system.
-    """
+    """A `CheckpointDirectory` in an object store such as S3, with the same guarantees and errors."""
 
     def __init__(self, address: str, keep: int, keep_every_seconds: float | None = None) -> None:
         self.store = ObjectStore(address)
@@ -61,34 +58,19 @@ class CheckpointStore:
         self.times_emptied = 0
 
     def highest_claim(self) -> int:
-        """Return the highest number under which an aggregator has locked the checkpoints, or 0 if none has.
-
-        Each replacement of the aggregator has a higher number, and only the highest may write.
-        """
+        """Return the highest claimed epoch, or 0."""
         return highest_claim(self._claim_files())
 
     def owners(self) -> dict[int, str | None]:
-        """Return the job for which each aggregator has locked the checkpoints, by the lock's number.
-
-        Each replacement of the aggregator locks under a higher number. A value is the `owner` field of a lock
-        file, or None if that file is unreadable.
-        """
+        """Return the owner of each claim by epoch; None if its file is unreadable."""
         return {epoch: self._owner_of(epoch) for epoch in claimed_epochs(self._claim_files())}
 
     def owner(self) -> str | None:
-        """Return the text that identifies the job that last locked the checkpoints.
-
-        Returns None if there is no lock file, or the newest is unreadable.
-        """
+        """Return the owner of the highest claim; None if there is none, or it is unreadable."""
         return self._owner_of(self.highest_claim())
 
     def claim(self, epoch: int, owner: str) -> None:
-        """Lock the checkpoint location under the number `epoch`, to make this aggregator its only writer.
-
-        Each replacement of the aggregator has a higher number. `owner` identifies the job in the lock file.
-        Raises Fenced if this or a higher number has locked it, and CheckpointError if the store lacks
-        conditional writes.
-        """
+        """Claim `epoch` for `owner`. Raises Fenced, or CheckpointError without conditional writes."""
         self._create_claim(epoch, owner)
         self._epoch = epoch
         self._owner = owner
@@ -113,18 +95,10 @@ class CheckpointStore:
             )
 
     def verify_claim(self) -> None:
-        """Do nothing, so that parameter updates never wait for the object store.
-
-        A checkpoint directory checks here that this aggregator still holds its lock. An object store checks
-        that before each write instead.
-        """
+        """Do nothing, so that updates never wait for the store. Each write verifies the claim instead."""
 
     def save(self, iteration: int, model_state: State | StateCopy, progress: dict[str, Any]) -> None:
-        """Write the checkpoint after `iteration` updates, and delete those that are no longer kept.
-
-        `progress` is the job's state apart from the model, such as its position in the data, and is saved as
-        JSON.
-        """
+        """Write the checkpoint after `iteration` updates, and delete those that are no longer kept."""
         self._verify()
         times_emptied = self.times_emptied
         key = CheckpointKey(self._epoch, iteration).with_unused_name(complete_checkpoints(self.store.names()))
@@ -141,10 +115,7 @@ class CheckpointStore:
                 self._prune()
 
     def save_files(self, write: Callable[[Path], list[str]]) -> None:
-        """Upload the files that `write` creates in a temporary folder, so that each appears atomically.
-
-        `write` gets that folder, and returns the files' names.
-        """
+        """Upload the files that `write` creates in a temporary folder, so that each appears atomically."""
         temporary = f"{SCRATCH}{self._epoch:08d}-{uuid.uuid4().hex}"
         with self._staging() as folder:
             names = write(folder)
@@ -159,10 +130,7 @@ class CheckpointStore:
             self.store.remove(*stale_files(names))
 
     def delete(self, names: Iterable[str]) -> None:
-        """Delete the named files from the job's checkpoints.
-
-        Raises Fenced if a newer aggregator owns them.
-        """
+        """Delete the named files."""
         self._verify()
         self.store.remove(*names)
 
@@ -177,11 +145,7 @@ class CheckpointStore:
         return CheckpointListing.of_files(self.store.names())
 
     def make_newest(self, chosen: CheckpointKey) -> None:
-        """Roll back to the checkpoint `chosen`, so that the job resumes from it.
-
-        Later checkpoints are marked as abandoned. Those up to `chosen` that an earlier rollback had abandoned
-        become valid again.
-        """
+        """Roll back to `chosen`: abandon the later checkpoints, and restore abandoned ones up to it."""
         listing = self.listing()
         self.delete(map(_abandoned_sums, listing.obsolete))
         for key in listing.current:
@@ -203,11 +167,7 @@ class CheckpointStore:
         on_schema: Callable[[Schema, OptimizerDescription | None], None] | None = None,
         iteration: int | None = None,
     ) -> LoadedCheckpoint | None:
-        """Download and load the newest intact checkpoint, or the one at `iteration`; None if there is none.
-
-        `on_schema` is called with the checkpoint's tensor list before the model is restored. If the object
-        store is unreachable, this raises instead of falling back to an older checkpoint.
-        """
+        """Like `CheckpointDirectory.load_newest`. An unreachable store is no reason to load an older one."""
         names = self.store.names()
 
         @contextmanager
@@ -278,8 +238,5 @@ class CheckpointStore:
 
 
 def _abandoned_sums(key: CheckpointKey) -> str:
-    """Return the name that a checkpoint's checksum file gets when a rollback abandons the checkpoint.
-
-    Its other files keep their names.
-    """
+    """Return the name of an abandoned checkpoint's checksum file. Its other files keep their names."""
     return f"{ABANDONED}{key.name}/{SUMS}"

@@ -15,17 +15,11 @@ from backupsync.runtime.exit_codes import NO_CHECKPOINT
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 
 _MAX_LISTED_RUNS: Final = 10
-"""The most job UIDs that the error about a wrong `checkpoint.resumeFrom` suggests instead. The error must fit
-into a pod's termination message of 4 kB."""
+"""The most UIDs that an error suggests, since it must fit into a termination message of 4 kB."""
 
 
 def epoch_to_claim(directory: Checkpoints, claimant: ClaimOwner, attempt: int) -> int:
-    """Return the number under which this aggregator locks the checkpoint directory for its job, `claimant`.
-
-    That is `attempt`, which counts the job's successive aggregators from 1. If the job continues earlier ones
-    with `resumeFrom`, the highest number under which they locked the directory is added. Raises
-    CheckpointError if the directory belongs to another job.
-    """
+    """Return `attempt` plus the epochs of earlier jobs. Raises CheckpointError for another's directory."""
     if claimant.job == claimant.run:
         if (latest := directory.owner()) is not None:
             _require_same_job(directory, claimant, ClaimOwner.of(latest))
@@ -67,10 +61,7 @@ def nothing_to_resume(run: str, location: str) -> BackupSyncError:
 
 
 def _describe_runs(volume: Path) -> list[str]:
-    """List the job directories on a volume that have a checkpoint, the most recently written first.
-
-    Each entry has the form "UID (iteration 120)".
-    """
+    """List the runs on a volume that have a checkpoint, newest first, as "UID (iteration 120)"."""
     runs = []
     for directory in volume.glob("*/"):
         with suppress(OSError):  # lost+found is not readable

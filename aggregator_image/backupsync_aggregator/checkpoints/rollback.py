@@ -40,16 +40,10 @@ _log = logging.getLogger(__name__)
 
 
 class Rollback:
-    """Takes a job back to the earlier checkpoint that `checkpoint.resumeIteration` names, only once.
-
-    Its methods raise CheckpointError if storage fails, and Fenced if a newer aggregator has taken over.
-    """
+    """Takes a job back to the checkpoint of one iteration, unless a record says that it has been done."""
 
     def __init__(self, directory: Checkpoints, iteration: int, job: str) -> None:
-        """Prepare a rollback to `iteration`, and read whether it has been done before.
-
-        `job` is this job's own UID, even if it continues another job's checkpoints with `resumeFrom`.
-        """
+        """`job` is this job's own UID, even if it continues another job's checkpoints."""
         self.iteration = iteration
         self._directory = directory
         self._job = job
@@ -63,12 +57,7 @@ class Rollback:
     def load(
         self, spec: JobSpec, on_schema: Callable[[Schema, OptimizerDescription | None], None] | None
     ) -> LoadedCheckpoint:
-        """Load the checkpoint to roll back to, without changing any file.
-
-        `on_schema` is called with the checkpoint's tensor list before the model is restored. If the
-        checkpoint is missing or damaged, raises BackupSyncError with a message that lists the other
-        checkpoints.
-        """
+        """Load the checkpoint without changing any file. Raises BackupSyncError, which lists the others."""
         listing = self._directory.listing()
         listing.require(self.iteration, str(self._directory.path))
         try:
@@ -82,10 +71,7 @@ class Rollback:
         return loaded
 
     def abandon_later_files(self, chosen: CheckpointKey) -> Best | None:
-        """Set aside the checkpoints and model files that are later than `chosen`, making it the newest.
-
-        Returns the score of the best model if that was set aside too, and otherwise None.
-        """
+        """Make `chosen` the newest file. Return the best model's score if that was abandoned too."""
         current = self._directory.listing().current
         # If the chosen checkpoint is itself abandoned, the models are on its path only up to the current one.
         last_shared = min(key.iteration for key in (chosen, *current[:1]))
@@ -122,11 +108,7 @@ class Rollback:
         self._record = record
 
     def already_used_warning(self, iteration: int, at: float) -> Noticed | None:
-        """Return a warning that `resumeIteration` is ignored, because an earlier job has rolled back to it.
-
-        `iteration` and `at` (a time in seconds) date the warning in the trace. Returns None if this job did
-        the rollback itself, and its aggregator has merely restarted.
-        """
+        """Return a warning that `resumeIteration` is ignored, unless this job did the rollback itself."""
         with suppress(msgspec.MsgspecError):
             if msgspec.json.decode(self._record, type=ResumeRecord).job == self._job:
                 return None
@@ -146,20 +128,14 @@ class Rollback:
         return BestModelTracker(head=self._directory.read(name, HEAD_BYTES)).written
 
     def _is_later(self, name: str, iteration: int) -> bool:
-        """Whether the model file `name` exists and may hold parameters from after `iteration`.
-
-        Files of older versions do not record their iteration, so they count as later.
-        """
+        """Whether a model file exists and may be from after `iteration`, as one that records none may."""
         head = self._directory.read(name, HEAD_BYTES)
         saved = iteration_in(head)
         return bool(head) and (saved is None or saved > iteration)
 
 
 def abandoned_best_warning(best: Best, iteration: int, at: float) -> Noticed:
-    """Return the warning that a rollback to `iteration` has set aside the best model, which came later.
-
-    `best` is that model's score, and `at` the warning's time in the trace, in seconds.
-    """
+    """Return the warning that a rollback to `iteration` has abandoned the best model."""
     return Noticed(
         at=at,
         iteration=iteration,

@@ -33,17 +33,14 @@ from backupsync_aggregator.checkpoints.volume import Volume, Write
 from backupsync_aggregator.telemetry.metrics import Metrics
 
 MOST_CANCELLED_WRITES: Final = 3
-"""How many background checkpoint writes in a row may be cancelled because a shard moved or failed. The next
-checkpoint is then written while training waits, because such a write survives a shard's failover."""
+"""After this many in a row, training waits for the next write, which survives a shard's failover."""
 SUSPENSION_RETRY_SECONDS: Final = 30.0
-"""The time between checkpoints once that of a suspension has failed, so that the job stops soon after the
-cause is removed."""
+"""The pause after a suspension's checkpoint has failed, so that the job stops soon after the fix."""
 Progress = dict[str, Any]
 Checkpoints = CheckpointDirectory | CheckpointStore
 _SLOW_SECONDS: Final = 10.0
 _SLOW_SHARE: Final = 0.05
-"""The fraction of a job's time that training may spend waiting for checkpoints before the job warns that they
-are slow. The waits must also add up to more than `_SLOW_SECONDS`."""
+"""The share of a job's time, and at least `_SLOW_SECONDS`, above which checkpoints count as slow."""
 _FINAL_RETRY_SECONDS: Final = 300.0
 
 _log = logging.getLogger(__name__)
@@ -53,28 +50,22 @@ class SaveHooks(NamedTuple):
     """The callbacks through which the writer of checkpoints reaches the rest of the aggregator."""
 
     progress: Callable[[], Progress] = dict
-    """Returns the training progress to save in a checkpoint, such as the position in the data and the
-    counters."""
+    """Returns the progress to save in a checkpoint."""
     flush_trace: Callable[[], None] = lambda: None
-    """Flushes the trace file before a checkpoint is written, so that the trace never ends before the newest
-    checkpoint."""
+    """Called before a checkpoint, so that the trace never ends before the newest one."""
     writing: Callable[[], AbstractContextManager[None]] = nullcontext
-    """Returns a context to enter while a checkpoint or the model is written. That may take minutes, during
-    which the aggregator must still count as alive."""
+    """The context of a write, which may take minutes, during which the aggregator counts as alive."""
     trace: Path | None = None
     keep_alive: Callable[[], AbstractContextManager[None]] = nullcontext
-    """Returns a context in which the aggregator passes its health check although its event loop is blocked.
-    Unlike with `writing`, the time still counts as part of an ordinary iteration."""
+    """Like `writing`, but the time still counts as part of an ordinary iteration."""
     copy_obstacle: Callable[[], str] = lambda: "the job's memory is unknown"
-    """Returns why the job lacks the memory to copy its state for a background checkpoint write, or "" if it
-    has enough."""
+    """Returns why the job lacks the memory to copy its state for a background write, or ""."""
     in_background: Callable[[], AbstractContextManager[None]] = nullcontext
     """Returns a context to enter for as long as a checkpoint is written in the background."""
     wake: Callable[[], None] = lambda: None
     """Wakes the event loop; any thread may call it."""
     save_lasting_files: Callable[[], None] = lambda: None
-    """Writes the files again that every later aggregator needs beside a checkpoint, such as the starting
-    weights, after the directory was emptied."""
+    """Writes again what later aggregators need, such as starting weights, if the directory was emptied."""
 
 
 class _RunningWrite(NamedTuple):
@@ -86,8 +77,7 @@ class _RunningWrite(NamedTuple):
     """The write on the second thread, whose result is the time at which it ended."""
     state: StateCopy
     evaluated: HeldModel | None
-    """The parameters of an earlier iteration that were still being evaluated when this checkpoint began, and
-    that are saved beside it. None if there were none."""
+    """The earlier parameters that were still being evaluated, and that are saved beside the checkpoint."""
     cleanup: ExitStack
 
 
@@ -120,26 +110,22 @@ class Saver:
         self.wait_cause = ""
         """Why the latest periodic checkpoint was not written in the background; empty if it was."""
         self.checkpoint_time: CheckpointTime | None = None
-        """How long the latest checkpoint took to write; None until this process has written one. After the
-        smaller checkpoint of iteration 0, it is an estimate for the later ones."""
+        """How long this process's latest checkpoint took; after checkpoint 0, an estimate for later ones."""
         self.growth_after_first = 1.0
-        """How many times larger later checkpoints are than the one at iteration 0, which lacks most of the
-        optimizer's state. It is used to estimate how long they will take."""
+        """How many times larger later checkpoints are than checkpoint 0, which lacks most optimizer state."""
         self._since: float | None = None
         self._spent = 0.0
         self.newest: int | None = None
         """The iteration of the job's newest checkpoint, or None if it has none."""
         self.problem = ""
-        """Why the last write of a checkpoint or model file failed. Empty if none has failed since the last
-        checkpoint that succeeded."""
+        """Why the last write failed; empty if none has since the last checkpoint that succeeded."""
         self.lacked_space = False
         """Whether the last checkpoint failed because the volume had no room for it."""
         self.blocks_suspension = False
         """Whether the checkpoint of a suspension has failed, and none has succeeded since."""
         self._failed_at = 0.0
         self.volume: Volume | None = None
-        """Frees space on the checkpoint volume before each write. None if the checkpoints go to an object
-        store."""
+        """Frees space before each write. None if the checkpoints go to an object store."""
         self._hooks = hooks
         self._directory = directory
         self._metrics = metrics
@@ -147,8 +133,7 @@ class Saver:
         self._last_warning = ""
         self._running: _RunningWrite | None = None
         self._due_since: float | None = None
-        """The monotonic time since which a periodic checkpoint has been due, because it was postponed or its
-        write was cancelled. None if none is due."""
+        """The monotonic time since which a postponed or cancelled periodic checkpoint has been due."""
         self._cancelled_writes = 0
         self._times_emptied = 0
 
@@ -159,10 +144,7 @@ class Saver:
         self._spent = 0.0
 
     def resumed_from(self, iteration: int) -> None:
-        """Record that the job resumed from the checkpoint of `iteration`.
-
-        The interval until the next periodic checkpoint starts there.
-        """
+        """Record the checkpoint that the job resumed from, at which the next interval starts."""
         self.newest = iteration
         self.interval.restart(iteration)
 
@@ -171,18 +153,11 @@ class Saver:
         self._is_outdated = True
 
     def busy(self) -> AbstractContextManager[None]:
-        """Return a context for a long copy of the job's state, which blocks the event loop.
-
-        As during a checkpoint write, the aggregator counts as alive, and the iteration is not timed as an
-        ordinary one.
-        """
+        """Return the context for a long copy of the state, which is treated like a checkpoint write."""
         return self._hooks.writing()
 
     def keep_alive(self) -> AbstractContextManager[None]:
-        """Return a context in which the aggregator passes its health check although its loop is blocked.
-
-        It is for work that every iteration does, so the iteration is still timed as an ordinary one.
-        """
+        """Return the context for work that blocks the loop in every iteration, and is timed as usual."""
         return self._hooks.keep_alive()
 
     def verify(self) -> None:
@@ -285,10 +260,7 @@ class Saver:
         self._running = _RunningWrite(iteration, began, BackgroundWrite(write), state, evaluated, cleanup)
 
     def finish_write(self) -> None:
-        """Wait for the checkpoint that is being written in the background, if any, and record its result.
-
-        Raises Fenced if a newer aggregator has taken over, and ShardLost if a shard is lost meanwhile.
-        """
+        """Wait for any background write, and record its result. Raises Fenced or ShardLost."""
         running = self._running
         if running is None:
             return
@@ -319,10 +291,7 @@ class Saver:
         self.save_best()
 
     def prepare_to_stop(self, iteration: int, grace_seconds: float) -> None:
-        """Cancel the background write of an older checkpoint, to make way for one of `iteration`.
-
-        The write continues if a new checkpoint is expected to take longer than `grace_seconds`.
-        """
+        """Cancel an older background write, if one of `iteration` is expected to fit in `grace_seconds`."""
         running = self._running
         if running is None or running.iteration == iteration:
             return
@@ -333,10 +302,7 @@ class Saver:
             running.state.release()
 
     def abandon_write(self) -> None:
-        """Cancel any background checkpoint write, without waiting for the parameter shards to answer.
-
-        This is for when a shard is lost, for example. A write that succeeds anyway counts as saved.
-        """
+        """Cancel any background write without waiting for the shards. If it succeeds anyway, it counts."""
         running = self._running
         if running is None:
             return
@@ -347,10 +313,7 @@ class Saver:
             self._record_success(running.iteration, running.write.result() - running.began)
 
     def _record_wait(self, begin: float, end: float, obstacle: str) -> None:
-        """Record that training waited for a checkpoint from `begin` to `end`, and update the warning `slow`.
-
-        `obstacle` is why the checkpoint could not be written in the background, or empty if it could.
-        """
+        """Record a wait for a checkpoint; `obstacle` is why it was not written in the background."""
         self.wait_cause = obstacle and f"checkpoints are not written in the background, because {obstacle}"
         if self._since is None or self._directory is None:
             self._since = end
@@ -367,10 +330,7 @@ class Saver:
         )
 
     def save(self, iteration: int, model: State) -> bool:
-        """Write a checkpoint now; return False if that fails and `iteration` has no earlier one.
-
-        A failure is recorded in `problem`. Raises Fenced if a newer aggregator has taken over.
-        """
+        """Write a checkpoint now, and return whether `iteration` has one. A failure sets `problem`."""
         try:
             self.save_or_raise(iteration, model)
         except CheckpointError as error:
@@ -379,10 +339,7 @@ class Saver:
         return True
 
     def save_or_raise(self, iteration: int, model: State) -> None:
-        """Write a checkpoint now, unless `iteration` already has an up-to-date one.
-
-        Raises CheckpointError if that fails, and Fenced if a newer aggregator has taken over.
-        """
+        """Write a checkpoint now, unless `iteration` already has an up-to-date one."""
         self.finish_write()
         self.verify()
         self._recover_if_emptied()
@@ -397,10 +354,7 @@ class Saver:
         self._save_evaluated(self._older_evaluated(iteration))
 
     def _write_checkpoint(self, iteration: int, state: State | StateCopy, progress: Progress) -> None:
-        """Make room for a checkpoint, write it, and delete the old ones that are no longer kept.
-
-        For a background write, this runs on the writing thread.
-        """
+        """Make room for a checkpoint and write it. For a background write, this runs on its thread."""
         assert self._directory is not None
         write = partial(self._directory.save, iteration, state, progress)
         if self.volume is None:
@@ -432,19 +386,12 @@ class Saver:
         self._metrics.checkpoint_success.set_to_current_time()
 
     def _older_evaluated(self, iteration: int) -> HeldModel | None:
-        """Return the parameters that a worker is still evaluating, if they are from before `iteration`.
-
-        Returns None otherwise.
-        """
+        """Return the parameters that a worker is still evaluating, if they are from before `iteration`."""
         held = self.best.held
         return None if held is None or held.iteration == iteration else held
 
     def _save_evaluated(self, held: HeldModel | None) -> None:
-        """Save the parameters of an unfinished evaluation beside the newest checkpoint.
-
-        A resumed job needs them to repeat the evaluation. If `held` is None, any such file is deleted
-        instead.
-        """
+        """Save the parameters of an unfinished evaluation, or for None delete any such file."""
         if self._evaluated is None:
             return
         if held is None:
@@ -457,12 +404,9 @@ class Saver:
                 _log.warning("%s could not be written: %s", EVALUATING, error)
 
     def prepare_final_writes(self) -> None:
-        """Prepare to write the final checkpoint and model of a job that has succeeded.
-
-        An unreachable object store is retried for longer, because no later write can make up for these. Any
-        saved parameters of an unfinished evaluation are deleted.
-        """
+        """Prepare to write the final checkpoint and model of a job that has succeeded."""
         if isinstance(self._directory, CheckpointStore):
+            # No later write can make up for these.
             self._directory.store.retries.extend(_FINAL_RETRY_SECONDS)
         self.best.held = None
         if self._evaluated is not None and self._evaluated.delete():
@@ -474,28 +418,18 @@ class Saver:
             self.volume.expects_model = False
 
     def delete_untrained_checkpoint(self) -> None:
-        """Delete the checkpoint of iteration 0 from the volume if no later one was written.
-
-        This is for a finished job whose last checkpoint has failed. A resume would otherwise train again
-        from the beginning, and replace the trained model.
-        """
+        """Delete a finished job's only checkpoint if it is 0, from which a resume would train anew."""
         if self.volume is not None and self.newest == 0:
             with suppress(CheckpointError):
                 self._on_volume(self.volume.delete_checkpoints)
 
     def save_model(self, model: State, iteration: int | None = None) -> bool:
-        """Write the final model's files, with `iteration` in their metadata; return False if that fails.
-
-        A failure is recorded in `problem`. Raises Fenced if a newer aggregator has taken over.
-        """
+        """Write the final model's files. A failure returns False, and sets `problem`."""
         write = partial(write_models, model, iteration=iteration, origin=self._origin())
         return self._save_files(write, Volume.write_model)
 
     def save_best(self) -> bool:
-        """Write the best model if it has not been written yet; return False if the write fails.
-
-        After a failure, the next call tries again.
-        """
+        """Write the best model unless it is written. After a failure, the next call tries again."""
         self.finish_write()
         unwritten = self.best.unwritten
         if unwritten is None:
@@ -509,28 +443,19 @@ class Saver:
         return origin_metadata(self._hooks.progress())
 
     def record_evaluation(self, line: Evaluation) -> None:
-        """Note an evaluation's result, and save the evaluated parameters if they are the best so far.
-
-        If a checkpoint is being written in the background, they are saved after it.
-        """
+        """Note a result, and save the best parameters, but only after a running background write."""
         self.best.record_evaluation(line)
         if self._running is None:
             self.save_best()
 
     def prepare_evaluation(self) -> None:
-        """Before a new evaluation, finish writing any parameters that are kept from the previous one.
-
-        The job has memory for the parameters of only one evaluation.
-        """
+        """Finish writing the previous evaluation's parameters, as the job has memory for only one."""
         running = self._running
         if running is not None and (running.evaluated is not None or self.best.unwritten is not None):
             self.finish_write()
 
     def save_trace(self) -> None:
-        """Upload the trace if the job's checkpoints are in an object store.
-
-        A pod's local files are lost with the pod.
-        """
+        """Upload the trace if the checkpoints are in an object store, since a pod's files are lost."""
         trace = self._hooks.trace
         if isinstance(self._directory, CheckpointStore) and trace is not None and exists(trace):
             try:
@@ -540,10 +465,7 @@ class Saver:
                 _log.error("%s", error)
 
     def _on_volume(self, write: Write) -> None:
-        """Call `write`, which may delete checkpoints to make room on the checkpoint volume.
-
-        If none is left afterwards, record that the job has no checkpoint (`newest` is None).
-        """
+        """Call `write`, and note if it has deleted the last checkpoint to make room."""
         assert self.volume is not None
         try:
             write()

@@ -27,8 +27,7 @@ PROGRAM_OPTIMIZER: Final = "program_optimizer"
 GROUP_STATE: Final = "optimizer_groups"
 """The entry with the state that the optimizer keeps in its parameter groups, if there is any."""
 QUANTIZED: Final = "sent.moving"
-"""The checkpoint key of the trainable parameters and buffers as the workers have them. With compressed
-transfers, these differ slightly from the aggregator's exact values."""
+"""The key of the moving section as the workers have it, which differs if transfers are compressed."""
 _FROM_PROGRAM: Final = "Program.optimizer"
 
 
@@ -73,23 +72,13 @@ class StateCopy(Protocol):
         """The names, shapes and dtypes of the model's tensors at the time of the copy."""
 
     def checkpoint(self, folder: str) -> CheckpointContents:
-        """Have any shards write their files into the checkpoint `folder`; return what is left to write.
-
-        Runs on the thread that writes the checkpoint.
-        """
+        """On the writing thread, have any shards write their files; return what is left to write."""
 
     def serve(self) -> bool:
-        """Briefly relay messages between the shards and the thread that writes the checkpoint.
-
-        Returns whether the shards hold a copy, and so whether further calls are needed. Runs on the event
-        loop.
-        """
+        """On the event loop, briefly relay the shards' messages; return whether more calls are needed."""
 
     def release(self) -> None:
-        """Free the copy of the job's state, and cancel a checkpoint write that still needs to read it.
-
-        Runs on the event loop.
-        """
+        """On the event loop, free the copy, and cancel a write that still needs to read it."""
 
 
 @dataclass
@@ -123,16 +112,11 @@ class RemoteState(Protocol):
         """Whether the job keeps an exponential moving average (EMA) of the parameters."""
 
     def checkpoint(self, folder: str) -> CheckpointContents:
-        """Have the shards write their own checkpoint files to `folder`, if all of them can write there.
-
-        Returns the contents of the checkpoint that the aggregator must write itself, which include the
-        shards' tensors if they cannot.
-        """
+        """Have the shards write their files if all can, and return what the aggregator must write."""
 
     def copy(self, wake: Callable[[], None]) -> StateCopy | None:
-        """Have the shards copy their state, so that a checkpoint can be written in the background.
+        """Have the shards copy their state; None if one has no room now, as while it fills a mirror.
 
-        Returns None if a shard has no room for the copy now, as while it fills a mirror (a standby shard).
         The writing thread calls `wake` to make the event loop send its requests to the shards.
         """
 
@@ -144,11 +128,7 @@ State = ModelState | RemoteState
 
 
 def copy_of(state: State, wake: Callable[[], None]) -> StateCopy | None:
-    """Copy the job's state between two updates, so that a checkpoint can be written in the background.
-
-    Returns None if a shard has no room for the copy now, as while it fills a mirror (a standby shard). The
-    writing thread calls `wake` to make the event loop send its requests to any shards.
-    """
+    """Copy the state between two updates, for a background write. See `RemoteState.copy`."""
     if isinstance(state, ModelState):
         return LocalCopy(state.schema, CheckpointContents(describe(state), copy_tensors(tensors_of(state))))
     return state.copy(wake)
@@ -161,10 +141,7 @@ def copy_tensors(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]
 
 
 def contents_of(state: State | StateCopy, folder: str) -> CheckpointContents:
-    """Return the metadata and tensors that the aggregator must write into a new checkpoint's `folder`.
-
-    Any shards first write their own files there. If one cannot, the result includes the shards' tensors.
-    """
+    """Return what the aggregator must write into `folder`, after any shards have written theirs."""
     if isinstance(state, ModelState):
         return CheckpointContents(describe(state), tensors_of(state))
     return state.checkpoint(folder)
@@ -176,10 +153,7 @@ def saved_from(state: ModelState) -> SavedState:
 
 
 def tensors_of(state: ModelState) -> dict[str, torch.Tensor]:
-    """Return every tensor of the model and the optimizer, under its key in a checkpoint.
-
-    The keys have the forms `ROLE.NAME`, such as `trainable.fc.weight`, and `optimizer.PARAMETER_INDEX.KEY`.
-    """
+    """Return every tensor by its key: `ROLE.NAME`, or `optimizer.PARAMETER_INDEX.KEY`."""
     schema = state.schema
     named, _ = state.optimizer_state()
     averages = state.average.views if state.average else []
@@ -195,10 +169,7 @@ def tensors_of(state: ModelState) -> dict[str, torch.Tensor]:
 
 
 def optimizer_of(spec: JobSpec) -> str:
-    """Return the optimizer's name as a checkpoint stores it; with local steps, " (outer)" is appended.
-
-    No manifest can have the name of a program's optimizer, so earlier versions refuse such a checkpoint.
-    """
+    """Return the optimizer's stored name. No manifest has a program's, so earlier versions refuse it."""
     if spec.central_optimizer is None:
         return _FROM_PROGRAM
     return spec.central_optimizer.name + (" (outer)" if spec.aggregation.steps > 1 else "")
@@ -226,11 +197,7 @@ def build_document(
     updates: int,
     earlier_schemas: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Return a checkpoint's JSON metadata after `updates` optimizer steps, without the optimizer's state.
-
-    `earlier_schemas` has the hashes of the model's former tensor layouts, such as the one before a layer was
-    unfrozen.
-    """
+    """Return a checkpoint's document without the optimizer's state. `earlier_schemas` are hashes."""
     document = {
         "format": FORMAT,
         "backupsync": __version__,
@@ -247,21 +214,16 @@ def build_document(
 
 
 def checked(spec: JobSpec, document: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]) -> SavedState:
-    """Validate a checkpoint's metadata, and return it with its tensors, which are not copied.
-
-    Raises CheckpointError if it has an unknown format, or was written with a different optimizer.
-    """
+    """Validate a document, and add its tensors. Raises CheckpointError for another format or optimizer."""
     spec = _with_reference(spec, document.get("reference_workers"))
     return SavedState(spec, _schema_of(spec, document), document, tensors)
 
 
 def restore(spec: JobSpec, document: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]) -> ModelState:
-    """Rebuild the model's and the optimizer's state from a checkpoint's JSON metadata and tensors.
+    """Rebuild the state from a checkpoint. Raises like `checked`.
 
-    Raises CheckpointError for a different optimizer or format. A newly enabled EMA starts from the current
-    parameters, and a disabled one is dropped. `referenceWorkers`, the worker count that the learning rate is
-    meant for, keeps its saved value unless the spec sets it, because scaling a job must not change its
-    learning rate.
+    A newly enabled EMA starts from the current parameters, and a disabled one is dropped. `referenceWorkers`
+    keeps its saved value unless the spec sets it, because scaling must not change the learning rate.
     """
     spec, written, *_ = checked(spec, document, tensors)
     moving = bytes(written.section_bytes(written.moving))
@@ -339,10 +301,7 @@ def _fill(
 def saved_tensor(
     tensors: Mapping[str, torch.Tensor], key: str, shape: Sequence[int], dtype: torch.dtype | None = None
 ) -> torch.Tensor:
-    """Return the tensor that a checkpoint stores under `key`.
-
-    Raises CheckpointError if it is missing, or has another `shape` or `dtype` (None accepts any dtype).
-    """
+    """Return the tensor `key`. Raises CheckpointError if it is missing, or has another shape or dtype."""
     saved = tensors.get(key)
     if saved is None or tuple(saved.shape) != tuple(shape) or dtype not in (None, saved.dtype):
         raise CheckpointError(f"checkpoint: tensor {key} is missing, or has the wrong shape or dtype")

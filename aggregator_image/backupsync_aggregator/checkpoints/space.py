@@ -27,8 +27,7 @@ class FileSizes:
     """The bytes of the final model, plus those of its moving average (EMA) if the job keeps one."""
     best: int = 0
     starting_weights: int = 0
-    """The bytes still to be written for the job's own copy of its warm-start weights; 0 once that copy
-    exists, or if there is none."""
+    """The bytes still to be written for the job's own copy of its starting weights."""
     trace: int = 0
 
 
@@ -46,33 +45,26 @@ class Usage:
     total: int
     free: int
     older: tuple[StoredFiles, ...] = ()
-    """The files that the job does not need in order to resume, in the order in which to delete them: those
-    abandoned by a rollback, then the other checkpoints from the least useful on, and then the saved
-    parameters of a running evaluation."""
+    """The files that a resume does not need, in the order in which to delete them: abandoned ones, other
+    checkpoints from the least useful on, and the parameters of a running evaluation.
+    """
     newest: StoredFiles | None = None
     """The checkpoint from which the job would resume, or None if it has none."""
     is_trained: bool = False
     """Whether the checkpoint from which the job would resume is later than iteration 0."""
     model: StoredFiles | None = None
-    """The files of the final model on the volume, or None if there are none. Until this run writes its own,
-    they are those of an earlier run that it continues."""
+    """The final model's files, which are an earlier run's until this one writes its own."""
     best: int = 0
     trace: int = 0
 
     @property
     def checkpoints(self) -> tuple[StoredFiles, ...]:
-        """All checkpoints on the volume, the least useful first.
-
-        Models that a rollback has abandoned, and the saved parameters of a running evaluation, count too.
-        """
+        """The `older` files and the newest checkpoint, the least useful first."""
         return self.older if self.newest is None else (*self.older, self.newest)
 
     @property
     def expendable(self) -> tuple[StoredFiles, ...]:
-        """The checkpoints that may be deleted to make room.
-
-        These are all but the one to resume from, and that one too if it is from iteration 0.
-        """
+        """What may be deleted: all but the checkpoint to resume from, unless that is checkpoint 0."""
         return self.older if self.is_trained else self.checkpoints
 
     @property
@@ -97,21 +89,15 @@ class SizeSetting(NamedTuple):
     path: str
     """The path of the job's checkpoint directory, which the advice on a larger volume may name."""
     field: str | None = None
-    """The manifest field that sets the checkpoint volume's size; None for a local directory, or a volume that
-    the user provides."""
+    """The manifest field with the volume's size; None for a local directory or the user's own volume."""
 
 
 Deletions = tuple[StoredFiles, ...] | None
-"""The files to delete from the checkpoint volume to make room for a write; None if no deletion would make
-enough."""
+"""The files to delete to make room for a write; None if no deletion would make enough."""
 
 
 def plan_checkpoint(sizes: FileSizes, usage: Usage, *, is_first: bool = False) -> Deletions:
-    """Return the files to delete so that a checkpoint fits, or None if it cannot be made to fit.
-
-    Room must remain for the final and the best model. That does not apply to the checkpoint of iteration 0
-    (`is_first`), which can be deleted for them.
-    """
+    """Plan a checkpoint, which must leave room for the models unless it `is_first`."""
     if is_first:  # it can be deleted for the models
         return _plan(sizes.first_checkpoint, _free(sizes, usage), usage.expendable)
     # It will be the only trained state, so the models must fit beside it.
@@ -121,18 +107,12 @@ def plan_checkpoint(sizes: FileSizes, usage: Usage, *, is_first: bool = False) -
 
 
 def plan_checkpoint_after_model(sizes: FileSizes, usage: Usage) -> Deletions:
-    """Return the files to delete so that the job's last checkpoint fits, or None if it cannot.
-
-    Any checkpoint may be deleted, because the final model is already written and is newer than all of them.
-    """
+    """Plan the job's last checkpoint. Any other may be deleted, as the final model is newer."""
     return _plan(sizes.checkpoint, usage.free, usage.checkpoints)
 
 
 def plan_best(sizes: FileSizes, usage: Usage) -> Deletions:
-    """Return the files to delete so that a new best model fits, or None if it cannot.
-
-    The previous best model stays until the new one replaces it.
-    """
+    """Plan a new best model. The previous one stays until the new one replaces it."""
     return _plan(sizes.best, usage.free, expendable_for_model(usage))
 
 
@@ -142,48 +122,33 @@ def plan_model(sizes: FileSizes, usage: Usage) -> Deletions:
 
 
 def expendable_for_model(usage: Usage) -> tuple[StoredFiles, ...]:
-    """Return the files that may be deleted to make room for the final or the best model.
-
-    If the checkpoint to resume from is later than iteration 0, these are all other checkpoints and an earlier
-    run's final model. Otherwise they are all checkpoints.
-    """
+    """Return the files that may be deleted to make room for the final or the best model."""
     if usage.is_trained and usage.model is not None:
         return (*usage.expendable, usage.model)
     return usage.expendable
 
 
 def needed_bytes(sizes: FileSizes, keep: int) -> int:
-    """Return the bytes of volume space with which a job can keep `keep` checkpoints and all its models.
-
-    A new checkpoint or best model is complete before an old one is deleted. The saved parameters of a running
-    evaluation need no more, as those two are never written at once.
-    """
+    """Return the space with which a job can keep `keep` checkpoints and all its models."""
+    # A new checkpoint or best model is complete before an old one is deleted. The two are never written at
+    # once, so the parameters of a running evaluation need no more.
     files = (keep + 1) * sizes.checkpoint + sizes.model + 2 * sizes.best + sizes.starting_weights
     # The trace takes at most a quarter of the space.
     return files + min(sizes.trace, max(files // 3, MIN_TRACE_BYTES))
 
 
 def reserved_bytes(sizes: FileSizes, usage: Usage, keep: int) -> int:
-    """Return the free bytes that future checkpoints and models will need, which the trace must not use.
-
-    `keep` is the number of checkpoints that the job should keep.
-    """
+    """Return the free bytes that future checkpoints and models need, which the trace must not use."""
     return max(0, needed_bytes(replace(sizes, trace=0), keep) - (usage.own - usage.trace))
 
 
 def size_to_ask_for(sizes: FileSizes, usage: Usage, keep: int) -> str:
-    """Return the checkpoint volume size to recommend, as a Kubernetes quantity such as "12Gi".
-
-    It has room for `keep` checkpoints, the job's other files, and the unrelated files now on the volume.
-    """
+    """Return a quantity such as "12Gi" with room for the job's files and the unrelated ones."""
     return _quantity((usage.other_files + needed_bytes(sizes, keep)) / USABLE_SHARE)
 
 
 def shortage(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSetting) -> str | None:
-    """Return an error message if the job could not replace one checkpoint by the next, and save its models.
-
-    The size in the message has room for `keep` checkpoints.
-    """
+    """Return an error if the job could not replace one checkpoint by the next, and save its models."""
     can_replace = _room(sizes, usage) - _missing_best(sizes, usage) >= 2 * sizes.checkpoint
     if can_replace and _checkpoints_beside_models(sizes, usage) >= 1:
         return None
@@ -196,10 +161,7 @@ def shortage(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSetting) ->
 
 
 def shortage_remedy(sizes: FileSizes, usage: Usage, keep: int, setting: SizeSetting) -> str:
-    """Return the advice for a checkpoint volume that is too small: the size to ask for, or to free.
-
-    `keep` is the number of checkpoints that should fit.
-    """
+    """Return the advice for a checkpoint volume that is too small: the size to ask for, or to free."""
     remedy = _ask_for(size_to_ask_for(sizes, usage, keep), setting)
     missing = needed_bytes(sizes, keep) - usage.own - usage.free
     if 0 < missing <= usage.other_files:
@@ -268,9 +230,7 @@ def _missing_best(sizes: FileSizes, usage: Usage) -> int:
 
 
 def _room_for_models(sizes: FileSizes, usage: Usage) -> int:
-    """Return the free bytes needed to write the best and the final model.
-
-    The best model's file stays on the volume while its replacement or the final model is written. Beside
-    a trained checkpoint, an earlier final model can be deleted, so its space counts as available.
-    """
+    """Return the free bytes needed to write the best and the final model."""
+    # The best model stays while its replacement or the final model is written. An earlier final model can be
+    # deleted beside a trained checkpoint.
     return _missing_best(sizes, usage) + max(0, max(sizes.best, sizes.model) - usage.model_size)

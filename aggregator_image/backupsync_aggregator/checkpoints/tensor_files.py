@@ -33,8 +33,7 @@ DTYPES: Final = {
 }  # fmt: skip
 _PIECE: Final = 16 * 1024 * 1024
 _WRITEBACK_BYTES: Final = 16 * 1024 * 1024
-"""While a tensor file is written, the kernel is asked to start flushing it after every this many bytes. That
-is enough for large disk requests, and leaves little for the final fsync to wait for."""
+"""The kernel flushes after this many bytes: enough for large requests, and little for the last fsync."""
 INDEX: Final = ".index.json"
 """The suffix of a Hugging Face index file, which lists the files that a model's weights are split into."""
 _NESTED_UNDER: Final = ("state_dict", "model_state_dict", "model")
@@ -63,10 +62,7 @@ def whole(tensor: torch.Tensor | StreamedTensor) -> torch.Tensor:
 
 
 def write_tensors(path: Path, tensors: Tensors, metadata: Mapping[str, str]) -> str:
-    """Durably write a new safetensors file and return its SHA-256 (hex). Raises OSError.
-
-    Streamed tensors are read in the order of `in_aligned_order`.
-    """
+    """Durably write a new safetensors file, in `in_aligned_order`, and return its SHA-256 (hex)."""
     tensors = in_aligned_order(tensors, lambda tensor: tensor.dtype.itemsize)
     sizes = {
         name: (DTYPES[tensor.dtype], tuple(tensor.shape), math.prod(tensor.shape) * tensor.dtype.itemsize)
@@ -76,10 +72,7 @@ def write_tensors(path: Path, tensors: Tensors, metadata: Mapping[str, str]) -> 
 
 
 def write_pieces(path: Path, head: list[bytes], tensors: Tensors) -> str:
-    """Durably write a new file with the header bytes `head`, followed by the tensors' bytes.
-
-    Returns the file's SHA-256 (hex). Raises OSError.
-    """
+    """Durably write a new file with `head` and then the tensors' bytes, and return its SHA-256 (hex)."""
     digest = hashlib.sha256()
     handed_over_bytes = 0
     cancellation = current_cancellation()
@@ -97,10 +90,7 @@ def write_pieces(path: Path, head: list[bytes], tensors: Tensors) -> str:
 
 
 def _start_writeback(descriptor: int, offset: int) -> None:
-    """Make the disk write a file from `offset` on, while the next pieces are fetched and hashed.
-
-    Linux would otherwise leave the disk idle until the fsync, or until much of its memory is unwritten.
-    """
+    """Make the disk write from `offset` on, which Linux would otherwise leave idle until the fsync."""
     if hasattr(os, "posix_fadvise"):
         with suppress(OSError):  # only a hint: the fsync reports a failed write
             os.posix_fadvise(descriptor, offset, 0, os.POSIX_FADV_DONTNEED)
@@ -126,10 +116,7 @@ def bytes_of(tensor: torch.Tensor) -> memoryview:
 
 
 def entry_of(name: str, dtype: torch.dtype, shape: Sequence[int]) -> TensorEntry:
-    """Return the description of a tensor for a message: its name, dtype, shape and role.
-
-    Whether the tensor is trainable, a buffer or frozen in the model is unknown, so the role is "frozen".
-    """
+    """Describe a tensor for a message. Its role in the model is unknown, and given as "frozen"."""
     return TensorEntry(name, str(dtype).removeprefix("torch."), tuple(shape), "frozen")  # type: ignore[arg-type]
 
 
@@ -142,8 +129,7 @@ class StateDict(NamedTuple):
     has_optimizer: bool = False
     """Whether the file also holds the state of an optimizer."""
     frozen_digests: Mapping[str, str] = {}
-    """The digests of the frozen parameters that the file omits, because the workers of the job that wrote it
-    loaded those themselves. Empty for any other file."""
+    """The digests of the frozen parameters that the file omits, because its job's workers loaded them."""
 
 
 def read_state_dict(file: Path) -> StateDict:
@@ -160,10 +146,7 @@ def read_state_dict(file: Path) -> StateDict:
 
 
 def shard_names(index: Path) -> list[str]:
-    """Return the names of the weight files that a Hugging Face index lists.
-
-    Raises CheckpointError, OSError.
-    """
+    """Return the weight files that a Hugging Face index lists. Raises CheckpointError or OSError."""
     try:
         names = sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
         if names and all(name == Path(name).name and name not in ("", "..") for name in names):
@@ -201,10 +184,7 @@ def _read_file(file: Path) -> StateDict:
 
 
 class _Skipped:
-    """Replaces an object that is unsafe to unpickle when a `torch.save` file of weights is loaded.
-
-    Examples are a NumPy scalar and an argparse Namespace.
-    """
+    """Replaces an object in a `torch.save` file that is unsafe to unpickle, such as a NumPy scalar."""
 
     def __init__(self, *_: object, **__: object) -> None:
         pass
@@ -260,11 +240,7 @@ def _state_dict_in(saved: object, file: Path) -> Mapping[Any, torch.Tensor]:
 
 
 def _checked(name: str, tensor: torch.Tensor, file: Path) -> torch.Tensor:
-    """Return a tensor from a weights file in a form that can be sent to workers.
-
-    8-bit floats become float32. Raises CheckpointError for an unsupported dtype or layout, too long a name,
-    or too many dimensions.
-    """
+    """Return a tensor from a weights file in a form that can be sent. Raises CheckpointError."""
     if tensor.dtype not in DTYPES and tensor.is_floating_point():
         tensor = tensor.float()  # exact for the 8-bit types
     if tensor.dtype not in DTYPES or tensor.layout != torch.strided or tensor.is_meta:

@@ -21,33 +21,22 @@ from backupsync_aggregator.checkpoints.space import Deletions, FileSizes, SizeSe
 from backupsync_aggregator.telemetry.trace_file import TraceFile, earlier_epochs
 
 Write = Callable[[], object]
-"""A function that writes files into the checkpoint directory. Raises CheckpointError, or Fenced if a newer
-aggregator has taken over."""
+"""Writes files into the checkpoint directory."""
 _UNLIMITED: Final = 1 << 62
-"""The size in bytes that is assumed for a file system that reports none. Files on it are then deleted to make
-room only after a write has failed."""
+"""The size of a file system that reports none. Files are then deleted only after a write has failed."""
 
 _log = logging.getLogger(__name__)
 
 
 class Volume:
-    """Manages the space on the checkpoint volume: refuses one that is too small, and deletes old files.
-
-    Call `check` before the first write. Writes raise CheckpointError, or Fenced if a newer aggregator has
-    taken over.
-    """
+    """Refuses a volume that is too small, and deletes old files. Call `check` before the first write."""
 
     def __init__(
         self, directory: CheckpointDirectory, spec: JobSpec, field: str | None, trace: TraceFile | None
     ) -> None:
-        """Watch the volume of `directory`.
-
-        `field` names the manifest field that sets its size, if any. `trace` is the job's trace file, whose
-        size is taken into account if it is on the same volume.
-        """
+        """`field` is the manifest's setting of the size. `trace` counts if it is on the same volume."""
         self.expects_model = True
-        """Whether room is kept for the final model. It is not once the job has failed, so that the last
-        checkpoint may take that room."""
+        """False once the job has failed, so that its last checkpoint may take the final model's room."""
         self.program_optimizer: OptimizerDescription | None = None
         """Set before the first check, in a job whose program defines the optimizer."""
         self._directory = directory
@@ -66,11 +55,7 @@ class Volume:
         return any(CheckpointKey.of(folder.name) for folder in self._directory.path.glob("checkpoint-*"))
 
     def check(self, schema: Schema, starting_weights: int = 0) -> None:
-        """Raise NoSpace unless the volume has room for two checkpoints, and for one beside the models.
-
-        `schema` lists the model's tensors. `starting_weights` is the size in bytes of the warm-start weights
-        that the job is about to save.
-        """
+        """Raise NoSpace unless there is room for two checkpoints, and for one beside the models."""
         self._update_expected_sizes(schema)
         sizes = replace(self._sizes, starting_weights=starting_weights)
         usage = self._measure()
@@ -83,19 +68,11 @@ class Volume:
         self._write(write, (), lambda _: ())
 
     def write_record(self, write: Write) -> None:
-        """Call `write` to save a tiny file, such as the record of a rollback to an earlier checkpoint.
-
-        If the checkpoint volume is full, older checkpoints are deleted to make room.
-        """
+        """Write a tiny file, such as a rollback's record, deleting older checkpoints if need be."""
         self._write(write, (), lambda usage: usage.older)
 
     def write_checkpoint(self, write: Write, schema: Schema, iteration: int) -> None:
-        """Make room on the volume, and call `write` to save the checkpoint of `iteration`.
-
-        Its size is estimated from `schema`, the list of the model's tensors. Raises NoSpace if it would need
-        the space reserved for the final and the best model, or the space of the checkpoint to resume from. A
-        checkpoint from iteration 0 is not protected in this way.
-        """
+        """Make room and call `write`. Raises NoSpace rather than endanger the models or a resume."""
         self._update_expected_sizes(schema)
         usage = self._measure()
         if self._has_model:
@@ -131,12 +108,7 @@ class Volume:
     def _write(
         self, write: Write, deletions: Deletions, expendable: Callable[[Usage], tuple[StoredFiles, ...]]
     ) -> None:
-        """Delete the files in `deletions`, and call `write`.
-
-        `expendable` returns the further files that may be deleted, given the volume's usage. Each time
-        `write` runs out of space, the next of them is deleted, and it is tried again. Raises NoSpace when
-        none is left.
-        """
+        """Delete `deletions` and call `write`, and then the next `expendable` file at each NoSpace."""
         self._delete(deletions or ())
         remaining: list[StoredFiles] | None = None
         while True:
@@ -168,10 +140,7 @@ class Volume:
             self._directory.delete(files.names)
 
     def _update_expected_sizes(self, schema: Schema) -> None:
-        """Recompute the expected file sizes if `schema`, the list of the model's tensors, has changed.
-
-        That happens when parameters are unfrozen, for example.
-        """
+        """Recompute the expected file sizes if `schema` has changed, as when parameters are unfrozen."""
         if schema is not self._schema:
             self._schema = schema
             trace = 0 if self._trace is None else self._trace.asked
@@ -202,10 +171,7 @@ class Volume:
         )
 
     def _abandoned_files(self) -> list[StoredFiles]:
-        """Return the files that were set aside when the job was rolled back to an earlier checkpoint.
-
-        The checkpoints come first, starting with the newest, and then the models.
-        """
+        """Return the abandoned checkpoints, starting with the newest, and then the abandoned models."""
         path = self._directory.path
         listing = self._directory.listing()
         folders = [ABANDONED + key.name for key in (*listing.obsolete, *listing.abandoned)]

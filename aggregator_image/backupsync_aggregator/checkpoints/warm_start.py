@@ -59,8 +59,7 @@ from backupsync_aggregator.checkpoints.tensor_files import (
 
 FIELD: Final = "spec.checkpoint.from"
 MAX_SEARCH_DEPTH: Final = 4
-"""How many directory levels below a warm start's path are searched for a checkpoint or model. Each job has
-its own folder on a volume, and jobs may share a volume."""
+"""The levels that are searched below a warm start's path, since each job on a volume has its folder."""
 ROLES: Final = ("trainable", "buffer", "frozen")
 _MODEL_FILES: Final = (MODEL, MODEL + INDEX, BEST, "pytorch_model.bin", "pytorch_model.bin" + INDEX)
 """The names of the model files that a warm start looks for in a directory, in order of preference."""
@@ -78,11 +77,9 @@ class WarmStartSource:
     tensors: Mapping[str, torch.Tensor]
     """The model's parameters and buffers, by their names in its `state_dict`."""
     optimizer: str = ""
-    """The name of the optimizer that the source checkpoint was trained with; empty if only weights are
-    loaded."""
+    """The name of the source's optimizer; empty if only weights are loaded."""
     state: Mapping[str, Mapping[str, torch.Tensor]] | None = None
-    """The tensors of the source checkpoint's optimizer state, by parameter name; None if only weights are
-    loaded."""
+    """Its tensors by parameter name; None if only weights are loaded."""
     scalars: Mapping[str, Mapping[str, Any]] | None = None
     field: str = FIELD
     """The manifest field that says where the warm start's checkpoint or model file is, for messages."""
@@ -91,20 +88,15 @@ class WarmStartSource:
     foreign_optimizer: bool = False
     """Whether the file also holds the state of a torch optimizer, which is not read."""
     choice: str = ""
-    """Why this file was chosen for the warm start, for a warning. Empty unless the choice may surprise the
-    user, as when a claim has several runs of its job."""
+    """Why this file was chosen, if that may surprise the user, as when a claim has several runs."""
     frozen_digests: Mapping[str, str] | None = None
-    """If the file omits the model's frozen parameters, the digests of those that its weights were trained
-    with."""
+    """If the file omits the frozen parameters, the digests of those that it was trained with."""
     checkpoint: tuple[Mapping[str, Any], Mapping[str, torch.Tensor]] | None = None
     """The JSON metadata and all tensors of a checkpoint; None for a model file."""
 
 
 def load_warm_start(spec: JobSpec, own_location: str | None) -> WarmStartSource | None:
-    """Read the checkpoint or model that a new job starts from; None if its manifest names none.
-
-    `own_location` is this job's checkpoint directory, which the search skips. Raises CheckpointError.
-    """
+    """Read the checkpoint or model that a new job starts from, if any, but not in its `own_location`."""
     weights = spec.training.init_from
     wanted = spec.checkpoint.from_
     field = source_field(spec)
@@ -122,10 +114,7 @@ def load_warm_start(spec: JobSpec, own_location: str | None) -> WarmStartSource 
 
 
 def _fetch(address: str, field: str, wanted: WarmStartSpec | None) -> WarmStartSource:
-    """Download and read the file at a URL, or else the weights under it that are `wanted`.
-
-    `field` is the manifest field that gave the URL, for messages.
-    """
+    """Download and read the file at a URL, or else the weights under it that are `wanted`."""
     index = address.rpartition("/")[2] if address.endswith(INDEX) else ""
     store = ObjectStore(address.removesuffix(index), field)
     names = [] if index else store.names()
@@ -156,16 +145,14 @@ def _fetch(address: str, field: str, wanted: WarmStartSpec | None) -> WarmStartS
 
 
 def _newest_first(checkpoints: Iterable[CheckpointKey], model_head: bytes) -> list[str]:
-    """Order the names of a job's checkpoints and of its final model, whose file begins with `model_head`.
-
-    A checkpoint precedes a model of the same iteration, since it also has the optimizer's state. An old
-    model that records no iteration is only known to be trained.
-    """
+    """Order the names of a job's checkpoints and of its final model, whose file has `model_head`."""
     keys = sorted(checkpoints, reverse=True)
     names = [key.name for key in keys]
     if model_head:
         recorded = iteration_in(model_head)
+        # An old model that records no iteration is only known to be trained.
         iteration = 1 if recorded is None else recorded
+        # A checkpoint precedes a model of the same iteration, since it also has the optimizer's state.
         older = (position for position, key in enumerate(keys) if key.iteration < iteration)
         names.insert(next(older, len(keys)), MODEL)
     return names
@@ -183,10 +170,7 @@ def _deletion(location: Path | str, folder: str, listing: CheckpointListing) -> 
 
 
 def _files_to_fetch(store: ObjectStore, names: list[str], wanted: WarmStartSpec | None) -> list[str]:
-    """Return which of the objects under a URL to download: a checkpoint, or a model file.
-
-    The name "" stands for the URL itself, if that is a file.
-    """
+    """Return the objects of a checkpoint or a model file. The name "" stands for the URL itself."""
     if checkpoints := complete_checkpoints(names):
         if wanted is not None and wanted.needs_checkpoint:
             key = CheckpointListing.of_files(names).choose(wanted.iteration, store.label)
@@ -201,11 +185,9 @@ def _files_to_fetch(store: ObjectStore, names: list[str], wanted: WarmStartSpec 
 def read_source(
     place: Path, own: Path | None, field: str = FIELD, wanted: WarmStartSpec | None = None
 ) -> WarmStartSource:
-    """Read the newest checkpoint or model file at `place`, or the checkpoint that is `wanted`.
+    """Read the newest checkpoint or model at or below `place`, or the checkpoint that is `wanted`.
 
-    Subdirectories are searched only if `place` has no checkpoint and no model file. The search skips `own`,
-    this job's checkpoint directory. Raises CheckpointError if the choice is unclear or cannot be read; its
-    message names `field`, the manifest field that gave `place`.
+    The search skips the job's `own` directory. Raises CheckpointError, which names `field`.
     """
     try:
         source = _read_chosen(place, own, wanted)
@@ -264,10 +246,7 @@ def _read_chosen(place: Path, own: Path | None, wanted: WarmStartSpec | None) ->
 
 
 def _choice(place: Path, candidates: list[Path]) -> str:
-    """Explain why a warm start uses the first of the `candidates` at `place`; "" if that is no surprise.
-
-    Raises CheckpointError if they are in several folders, unless those are the runs of one job on its claim.
-    """
+    """Explain a surprising choice of the first candidate. Raises CheckpointError if it is unclear."""
     folders = list(dict.fromkeys(path.parent for path in candidates))
     if len(folders) == 1:
         has_checkpoints = any(CheckpointKey.of(path.name) for path in candidates)
@@ -283,20 +262,13 @@ def _choice(place: Path, candidates: list[Path]) -> str:
 
 
 def _other_files(names: list[str]) -> str:
-    """Return a hint for an error message that suggests weight files to warm-start from.
-
-    `names` are the files at a location where no checkpoint or model was found. Returns "" if none of them has
-    the suffix of a weight file.
-    """
+    """Return a hint that suggests the weight files among `names`, or ""."""
     weight_files = [name for name in names if name.endswith(_WEIGHT_SUFFIXES)]
     return f"name one of its files, such as {', '.join(weight_files[:3])}" if weight_files else ""
 
 
 def _candidates(place: Path, own: Path | None) -> list[Path]:
-    """Return what a warm start could load at or below `place`, the newest first.
-
-    The job's `own` directory is left out.
-    """
+    """Return what a warm start could load at or below `place` but not in `own`, the newest first."""
     ranked: list[tuple[float, list[Path]]] = []
     for checkpoints, models in _saved_below(place, own):
         paths = [*checkpoints.values(), *models[:1]]
@@ -318,11 +290,7 @@ def _head(file: Path) -> bytes:
 
 
 def _saved_below(place: Path, own: Path | None) -> Iterator[tuple[dict[CheckpointKey, Path], list[Path]]]:
-    """Yield the checkpoints and the model files of `place` and of the folders below it, folder by folder.
-
-    It skips hidden folders and `own`, this job's checkpoint directory. It does not descend below a folder
-    that has a checkpoint or model file, or more than `MAX_SEARCH_DEPTH` levels.
-    """
+    """Yield the checkpoints and models of each folder, without descending below one that has any."""
 
     def unreadable(error: OSError) -> None:
         raise CheckpointError(f"{error.filename}: {error.strerror}") from error
@@ -399,11 +367,7 @@ class StartingWeights:
     """
 
     def __init__(self, spec: JobSpec, directory: Checkpoints | None, source: WarmStartSource | None) -> None:
-        """Take the warm-start weights from `source`, or from the job's saved copy if that is None.
-
-        That copy is read on a resume, from `directory`, where the job keeps its checkpoints. Raises
-        StoreError if the object store cannot be read.
-        """
+        """Take the weights from `source`, or on a resume from the job's saved copy. Raises StoreError."""
         self._directory = directory
         self._tensors: Mapping[str, torch.Tensor] = {}
         self._metadata: dict[str, Any] = {}
@@ -422,10 +386,7 @@ class StartingWeights:
         return weights_file_bytes(self._tensors) if self._tensors else 0
 
     def save(self) -> None:
-        """Save any warm-start weights beside the job's checkpoints.
-
-        Raises CheckpointError, or Fenced if a newer aggregator has taken over the checkpoint directory.
-        """
+        """Save any starting weights beside the job's checkpoints."""
         if self._tensors and self._directory is not None:
             self._directory.save_files(self._write)
             self._map_saved()
@@ -436,11 +397,7 @@ class StartingWeights:
         self._frozen_digests = {}
 
     def message(self, mac: bytes) -> tuple[WeightsHeader, list[memoryview]]:
-        """Return the header of the reply to a worker that asks for the warm-start weights, and their bytes.
-
-        `mac` is the authentication code for the header. The list has the bytes of each tensor, in the
-        header's order.
-        """
+        """Return the reply to a worker that asks for the weights: its header, and each tensor's bytes."""
         entries = tuple(entry_of(name, tensor.dtype, tensor.shape) for name, tensor in self._tensors.items())
         header = WeightsHeader(
             mac,
@@ -458,10 +415,7 @@ class StartingWeights:
         return [INITIAL]
 
     def _map_saved(self) -> None:
-        """Memory-map the job's saved copy of its warm-start weights, in place of those held in memory.
-
-        They then need only page cache.
-        """
+        """Memory-map the saved copy in place of the weights in memory, so they need only page cache."""
         directory = self._directory
         if directory is None or not directory.head(INITIAL, 1):
             return
@@ -483,10 +437,7 @@ class StartingWeights:
 
 
 def choice_warning(source: WarmStartSource, at: float) -> Noticed | None:
-    """Return a warning for the job's trace if the file chosen for a warm start may surprise the user.
-
-    Returns None otherwise. `at` is the warning's time in the trace, in seconds.
-    """
+    """Return a warning if the file chosen for a warm start may surprise the user."""
     if not source.choice:
         return None
     return Noticed(

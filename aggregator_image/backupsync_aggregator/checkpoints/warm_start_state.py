@@ -31,11 +31,7 @@ _log = logging.getLogger(__name__)
 
 
 def warm_start(source: WarmStartSource, model: ModelState, at: float) -> tuple[ModelState, Noticed | None]:
-    """Return a new job's `model` with the weights and, if it fits, the optimizer state of `source`.
-
-    `source` is the checkpoint or model file to start from. The second result is a warning with the timestamp
-    `at` if the source has optimizer state that is not reused, and otherwise None.
-    """
+    """Return `model` with the state of `source`, and a warning if its optimizer's is not reused."""
     dtypes = {state_key(entry): state_dtype(entry) for entry in model.schema.entries}
     restored = [model]
 
@@ -57,11 +53,7 @@ def initial_digest(model: ModelState) -> str:
 def load_with_warm_start(
     source: WarmStartSource, model: SavedState, load: Callable[[SavedState], None], at: float
 ) -> Noticed | None:
-    """Pass `model` to `load`, with the parameters and, if it fits, the optimizer state of `source`.
-
-    `source` is the checkpoint or model file that a new job starts from. Returns a warning with the timestamp
-    `at` if it has optimizer state that is not reused, and otherwise None.
-    """
+    """Like `warm_start`, but pass the state to `load`, and return only the warning."""
     why = apply_warm_start(model, source, load)
     _log.info("the job is starting from the parameters of %s", source.path)
     if source.foreign_optimizer:
@@ -80,13 +72,10 @@ def load_with_warm_start(
 
 
 def apply_warm_start(model: SavedState, source: WarmStartSource, load: Callable[[SavedState], None]) -> str:
-    """Put the weights and any fitting optimizer state of `source` into a copy of `model`, and `load` it.
+    """`load` a copy of `model` with the state of `source`; return why its optimizer's is not reused.
 
-    `source` is the checkpoint or model file that a new job starts from. Returns why its optimizer state was
-    not reused, or "" if it was. The tensors keep the dtypes of their files. If `load` raises CheckpointError
-    for the optimizer state, it is called again without it.
-
-    The first worker has already called `load_state_dict`, whose hooks may have changed the values.
+    The tensors keep the dtypes of their files. The first worker has already called `load_state_dict`, whose
+    hooks may have changed the values.
     """
     source = _translated(source, model)
     dtypes = {entry.name: getattr(torch, entry.dtype) for entry in model.schema.entries}
@@ -122,10 +111,7 @@ def apply_warm_start(model: SavedState, source: WarmStartSource, load: Callable[
 
 
 def _translated(source: WarmStartSource, model: SavedState) -> WarmStartSource:
-    """Return `source` with the `state_dict` keys of `model`, which may be wrapped differently, as by DDP.
-
-    A tied weight gets all of its names.
-    """
+    """Give `source` the keys of `model`, which may be wrapped differently, and all tied names."""
     tied = [(entry.name, *entry.aliases) for entry in model.schema.entries]
     translate = KeyTranslator(name for names in tied for name in names).translate
     return replace(
