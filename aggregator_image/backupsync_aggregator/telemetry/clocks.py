@@ -14,15 +14,11 @@ from backupsync.wire.messages import Timing
 from backupsync_aggregator.round.events import MemberId
 
 _LOOK_BACK: Final = 128
-"""For how many recent updates the duration is remembered, in order to subtract it from the arrival times of
-the next iteration's gradients. The arrival times of older gradients are not corrected."""
+"""The updates whose duration is remembered. The arrival times of older gradients are not corrected."""
 
 
 class Clock:
-    """The aggregator's clock, which counts seconds since the job's first start.
-
-    It is monotonic, so that changes of the system time do not move deadlines.
-    """
+    """Seconds since the job's first start. It is monotonic, so the system time moves no deadline."""
 
     def __init__(self, started: float | None = None) -> None:
         wall = time.time()
@@ -36,10 +32,7 @@ class Clock:
 
 
 class VirtualClock(Clock):
-    """The clock of a job whose workers' step times are simulated (virtual time).
-
-    It gives the trace's timestamps. Timeouts use the real clock.
-    """
+    """The clock of the trace in virtual time. Timeouts use the real clock."""
 
     def __init__(self, read: Callable[[], float]) -> None:
         super().__init__()
@@ -60,20 +53,16 @@ class BusyClock:
 
     def __init__(self) -> None:
         self._sent: dict[MemberId, tuple[int, float]] = {}
-        """For each worker, the index of its current mini-batch, and when that was sent."""
+        """Each worker's current ticket, and when that was sent."""
         self._busy: dict[MemberId, tuple[int, float]] = {}
-        """For each worker, the index of the last mini-batch that it finished or gave up, and the seconds that
-        this took."""
+        """Each worker's last finished or abandoned ticket, and the seconds that it took."""
 
     def sent(self, member: MemberId, ticket: int, now: float) -> None:
         """Start timing a worker, which has just been sent the mini-batch `ticket` and its parameters."""
         self._sent[member] = (ticket, now)
 
     def answered(self, member: MemberId, ticket: int, timing: Timing, since: float, now: float) -> None:
-        """Stop timing a worker's mini-batch `ticket`, whose result arrived between `since` and `now`.
-
-        `timing` has the durations that the worker has measured itself, which pick the time within that span.
-        """
+        """Stop timing `ticket`, whose result arrived between `since` and `now`."""
         sent_ticket, sent_at = self._sent.get(member, (-1, 0.0))
         if sent_ticket != ticket:
             return
@@ -82,10 +71,7 @@ class BusyClock:
         self._busy[member] = (ticket, arrived_at - sent_at)
 
     def completed(self, line: Gradient) -> Gradient:
-        """Return a gradient's trace line with the worker's step time as this clock has measured it.
-
-        That time excludes the aggregator's own work. The line is unchanged if there is no such measurement.
-        """
+        """Return a gradient's trace line with the busy time that this clock has measured, if any."""
         ticket, busy = self._busy.get(MemberId(line.rank, line.attempt), (-1, 0.0))
         if ticket != line.ticket or line.busy_seconds is None:
             return line
@@ -107,26 +93,21 @@ class UpdateStats(NamedTuple):
     normalized: bool = False
     gradient_norm: float | None = None
     logged: Sequence[tuple[dict[str, float], dict[str, float]]] = ()
-    """For each gradient, the metrics that the program logged with it, and each metric's weight in the mean
-    over the gradients."""
+    """For each gradient, the metrics that the program logged, and each one's weight in the mean."""
 
 
 class UpdateClock:
     """Adds the duration and the results of recent updates to trace lines.
 
-    The training state machine starts the next iteration at the N-th gradient, before the optimizer step has
-    run. So the step's time is moved from that iteration to the one that it ends, and is subtracted from the
-    arrival times of the next gradients.
+    The round starts the next iteration at the N-th gradient, before the optimizer step has run. So the step's
+    time is moved to the iteration that it ends, and is subtracted from the next gradients' arrival times.
     """
 
     def __init__(self) -> None:
         self._updates: dict[int, tuple[float, UpdateStats, dict[str, float]]] = {}
 
     def applied(self, iteration: int, seconds: float, stats: UpdateStats, logged: dict[str, float]) -> None:
-        """Remember the duration and the statistics of an iteration's optimizer step, for its trace line.
-
-        `logged` is the mean of the metrics that the program logged with its gradients.
-        """
+        """Remember an optimizer step for its trace line; `logged` is the mean of the program's metrics."""
         self._updates[iteration] = seconds, stats._replace(logged=()), logged
         self._updates.pop(iteration - _LOOK_BACK, None)
 

@@ -92,8 +92,7 @@ class Metrics(CommonMetrics):
             ["name"],
         )
         self._named: dict[Gauge, set[str]] = {}
-        """The names of the program's metrics that each gauge with a `name` label currently exports, so that
-        the series of names that are gone can be removed."""
+        """The names that each gauge exports, so that the series of names that are gone can be removed."""
 
     def _add_optional_metrics(self) -> None:
         self.shards = OptionalMetrics(shard_families, 0, (), ShardTimings())

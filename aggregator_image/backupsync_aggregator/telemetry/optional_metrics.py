@@ -28,10 +28,7 @@ _PART_STATES: Final = ("Redundant", "SingleCopy", "CopiesOnOneNode")
 
 
 def shard_families(shards: int, statuses: Sequence[ShardStatus], timings: ShardTimings) -> Iterator[Metric]:
-    """Yield the Prometheus metrics of each parameter server shard: its state, size, timing and traffic.
-
-    `shards` is the number that the job needs; one that is not in `statuses` is reported as Missing.
-    """
+    """Yield the metrics of the job's `shards`. One that is not in `statuses` is Missing."""
     yield _shard_states(shards, statuses)
     for name, text in _SHARD_GAUGES.items():
         gauge = GaugeMetricFamily(f"backupsync_shard_{name}", text, labels=("shard",))
@@ -63,10 +60,7 @@ def _shard_states(shards: int, statuses: Sequence[ShardStatus]) -> Metric:
 
 
 def mirror_families(parts: Sequence[PartStatus]) -> Iterator[Metric]:
-    """Yield the Prometheus gauge that counts a sharded model's parts by how redundant their copies are.
-
-    A part has a single copy, two copies on one node, or two on different nodes.
-    """
+    """Yield the gauge that counts the parts by how redundant their copies are."""
     family = GaugeMetricFamily(
         "backupsync_shard_parts",
         "Number of the model's parts in each state (Redundant, SingleCopy or CopiesOnOneNode), in a job "

@@ -27,14 +27,11 @@ from backupsync_aggregator.telemetry.slowdown_monitor import SlowdownMonitor
 from backupsync_aggregator.telemetry.trace_file import TraceFile
 
 _RECENT_SAMPLES = 64
-"""How many recent iterations are kept for the status's training rate, and how many recent step times for each
-worker's median."""
+"""The recent iterations in the status's rate, and the recent step times in each worker's median."""
 _MIN_PAUSE_SECONDS = 3.0
 _PAUSE_ITERATIONS = 10
 _PAUSE_STEPS = 2
-"""A gap between updates counts as a pause, which the training rate leaves out, only if it is longer than this
-many worker steps. It must also exceed `_MIN_PAUSE_SECONDS` and `_PAUSE_ITERATIONS` iterations. Worker steps
-matter because in mode Async, updates may come in bursts that are a whole step apart."""
+"""A pause must also exceed this many steps, as Async updates may come in bursts a whole step apart."""
 _FLUSH_SECONDS = 1.0
 _MAX_LOGGED = 64
 _Values = dict[str, float]
@@ -59,13 +56,7 @@ class Recorder:
         waits: GradientWaits | None = None,
         slowdown: SlowdownMonitor | None = None,
     ) -> None:
-        """Set up the recorder of a job's trace, status values and Prometheus `metrics`.
-
-        `windows` groups iterations into periods over which step times are compared. `reader` is called with
-        every trace line, and whether it ends such a period. `counters` has the job's totals so far, and
-        `data_length` returns the mini-batches per epoch, or None if unknown. `waits` finds out which workers
-        the job waits for, and `slowdown` whether the aggregator itself is slow.
-        """
+        """`reader` gets every line, and whether it closes a window. `data_length` is per epoch."""
         self._reader = reader
         self._data_length = data_length
         self._waits = waits
@@ -81,8 +72,7 @@ class Recorder:
         self.evaluation_problem = ""
         """The error with which the latest evaluation failed; "" if it succeeded, or none has run."""
         self.counters = counters or RunCounters()
-        """The job's running totals, such as gradient outcomes and warnings, including those of earlier
-        aggregators."""
+        """The job's running totals, including those of earlier aggregators."""
         self.busy: dict[MemberId, deque[float]] = {}
         """Each worker's recent step times in seconds, from the mini-batches that it computed to the end."""
         self._metrics = metrics
@@ -98,10 +88,7 @@ class Recorder:
         self._publish_waiting()
 
     def open(self, header: Header | None, *first: Line) -> None:
-        """Start a new trace with `header`, or append to the existing one if that is None.
-
-        The lines `first` are written next, and then those that were buffered until now.
-        """
+        """Start a trace with `header`, or append if that is None: `first`, then the buffered lines."""
         self.opened = True
         if self._trace is not None and not self._trace.opened:
             self._trace.open(truncate=header is not None)
@@ -181,10 +168,7 @@ class Recorder:
             )
 
     def finite_metrics(self, metrics: _Values, iteration: int, source: str, now: float) -> _Values:
-        """Return the program's `metrics` without NaN and infinity, and warn once per job if any is dropped.
-
-        `source` says in the warning where the metrics came from.
-        """
+        """Drop NaN and infinity from `metrics`, and warn once per job, naming their `source`."""
         kept = finite_only(metrics)
         if len(kept) < len(metrics):
             names = ", ".join(name for name in metrics if name not in kept)
@@ -197,11 +181,7 @@ class Recorder:
         return kept
 
     def record_update(self, stats: UpdateStats, iteration: int, now: float) -> _Values:
-        """Keep an optimizer step's statistics for the status, and return the program's logged metrics.
-
-        Each is averaged over the step's gradients with the weights in `stats.logged`, without NaN and
-        infinity.
-        """
+        """Keep an optimizer step's statistics for the status, and return the mean logged metrics."""
         self.learning_rate = stats.learning_rate
         self.gradient_norm = stats.gradient_norm
         values = [
@@ -217,11 +197,7 @@ class Recorder:
         return mean
 
     def rate(self, now: float) -> float:
-        """Return the recent iterations per second, or 0 if that is unknown or training has paused.
-
-        A pause is a gap between iterations that is far longer than usual; only the iterations since the last
-        one count. The rate is frozen when the job ends.
-        """
+        """Return the iterations per second since the last pause; 0 during one. It freezes at the end."""
         iterations = 0
         seconds = 0.0
         pause = math.inf
@@ -254,10 +230,7 @@ class Recorder:
         return median(busy) if busy else None
 
     def resize_windows(self, iterations: int, seconds: float) -> None:
-        """Change the minimum length of the periods over which workers' step times are compared.
-
-        A period ends once it has lasted both `iterations` iterations and `seconds` seconds.
-        """
+        """Change the minimum length of a window."""
         self._windows.resize(iterations, seconds)
 
     def evaluates(self, member: MemberId) -> None:
@@ -280,10 +253,7 @@ class Recorder:
             self._waits.wrote_checkpoint(seconds)
 
     def flush(self, now: float | None = None) -> None:
-        """Flush the trace file; if `now` is given, at most once a second.
-
-        With `now`, a summary also replaces the oldest lines of a trace that nears its size limit.
-        """
+        """Flush the trace. With `now`, do so at most once a second, and compact it if it is large."""
         if self._trace is None:
             return
         if now is None:
@@ -342,10 +312,7 @@ def finite_only(metrics: dict[str, float]) -> dict[str, float]:
 
 
 def _json_safe(line: Line) -> Line:
-    """Return a trace line that JSON can represent: a NaN or infinite gradient clipping factor becomes 0.
-
-    Only a gradient that was refused as invalid has such a factor (`Gradient.scale`).
-    """
+    """Replace the NaN or infinite `scale` of a refused gradient, which JSON cannot represent, by 0."""
     if isinstance(line, Gradient) and not math.isfinite(line.scale):
         return msgspec.structs.replace(line, scale=0.0)
     return line

@@ -16,44 +16,34 @@ from backupsync.status_fields import ShardMetrics
 
 _WINDOW_ITERATIONS: Final = 10
 _WINDOW_SECONDS: Final = 3.0
-"""The least duration of a window over which the shards' delays are compared. A window must also have
-`_WINDOW_ITERATIONS` iterations."""
+"""The least duration of a window, which must also have `_WINDOW_ITERATIONS` iterations."""
 _CONFIRMING_WINDOWS: Final = 3
-"""For how many measurement windows in a row a shard must be behind the others to be marked as slow, or keep
-up to lose that mark."""
+"""The windows in a row for which a shard must lag to be marked as slow, or keep up to lose the mark."""
 _JUDGED_QUANTILE: Final = 0.3
-"""The quantile of a shard's delays behind the median shard that decides whether it is slow. It is below the
-median because some shard has to be the last one for each gradient, and with two shards and few workers that
-is often the same one."""
+"""The quantile of a shard's lags that is judged. It is below the median because some shard has to be last for
+each gradient, and with two shards and few workers that is often the same one.
+"""
 _MIN_SHARE: Final = 0.2
-"""The least fraction of the iteration time by which a shard must keep lagging behind the median shard to
-count as slow. The lag must also reach `_MIN_SECONDS`."""
+"""The fraction of the iteration time by which a slow shard lags, and at least `_MIN_SECONDS`."""
 _STAYS_SLOW: Final = 0.5
-"""A shard that is marked as slow stays so while its delay is at least this fraction of the threshold for
-becoming slow. This keeps the mark from flapping."""
+"""A shard stays slow down to this fraction of the threshold, so that the mark does not flap."""
 _LAGGING_SHARE: Final = 0.03
-"""The fraction of the iteration time by which a shard must lag behind the others before the job tries moving
-its parameters to another shard. It is low because the measured lag shows only a fraction of a slow link's
-cost: late parameters delay the next gradients on all shards alike."""
+"""The lag at which a move is tried, as a fraction of the iteration time. It is low because a lag shows only
+part of a slow link's cost: late parameters delay the next gradients on all shards alike.
+"""
 _MIN_SECONDS: Final = 0.02
-"""The least delay per iteration, behind the median shard, at which a shard can count as slow. Shorter delays
-also occur among healthy processes that share a CPU."""
+"""Shorter delays also occur among healthy processes that share a CPU."""
 _LARGER_PART_RATIO: Final = 1.25
-"""A shard that receives at least this many times the median shard's gradient bytes is expected to lag behind.
-It then counts as slow only if its optimizer step is also slow per byte."""
+"""A shard that receives this many times the median shard's bytes is expected to lag."""
 _SLOWER_PER_BYTE: Final = 2.0
-"""A shard with an unusually large part of the model can count as slow only if its optimizer step takes this
-many times longer per byte than that of the smaller shards."""
+"""Such a shard is slow only if its step takes this many times longer per byte than the others'."""
 _RECENT_STEPS: Final = 64
 """How many of a shard's recent optimizer steps its median step time is computed from."""
 
 
 @dataclass
 class _Shard:
-    """The timings of one shard, and whether it is slow compared with the others.
-
-    The lags and `received` cover only the current measurement window.
-    """
+    """The timings of one shard. The lags and `received` cover only the current window."""
 
     steps: deque[float] = field(default_factory=lambda: deque(maxlen=_RECENT_STEPS))
     arrival_lags: list[float] = field(default_factory=list)
@@ -62,11 +52,9 @@ class _Shard:
     delay_seconds: float | None = None
     slow: bool = False
     disagreeing: int = 0
-    """The number of measurement windows in a row that contradict `slow`: the shard was behind although not
-    marked as slow, or the reverse."""
+    """The windows in a row that contradict `slow`."""
     lagging: int = 0
-    """The number of measurement windows in a row in which the shard was behind the others, even if too little
-    to count as slow."""
+    """The windows in a row in which the shard lagged, even if too little to count as slow."""
 
     @property
     def step_seconds(self) -> float | None:
@@ -93,23 +81,18 @@ class _Shard:
 
 
 class ShardTimings:
-    """Collects the shards' timings and traffic, and finds the shards that delay the iterations.
-
-    All points in time are on the aggregator's clock.
-    """
+    """Collects the shards' timings and traffic, and finds the shards that delay the iterations."""
 
     def __init__(self) -> None:
         self.received_bytes: Counter[int] = Counter()
-        """The bytes that each shard has received from workers, by shard index. The count continues when a
-        shard is replaced."""
+        """The bytes from workers by shard index. The count continues when a shard is replaced."""
         self.sent_bytes: Counter[int] = Counter()
         self.windows = 0
         self.iteration_seconds = 0.0
         """The median duration of an iteration in the last completed measurement window."""
         self._shards: defaultdict[int, _Shard] = defaultdict(_Shard)
         self._step_reports: dict[int, dict[int, float]] = {}
-        """For each iteration of the current measurement window, the time at which each shard reported its
-        optimizer step."""
+        """By iteration of the current window, when each shard reported its optimizer step."""
         self._ends: list[float] = []
 
     def gradient_arrived(self, times: Mapping[int, float]) -> None:
@@ -118,10 +101,7 @@ class ShardTimings:
             self._shards[index].arrival_lags.append(lag)
 
     def stepped(self, iteration: int, index: int, seconds: float, at: float) -> None:
-        """Record that shard `index` took `seconds` to average the gradients and step its optimizer.
-
-        `at` is the time at which its report arrived.
-        """
+        """Record that shard `index` took `seconds` for an update, whose report arrived `at`."""
         self._shards[index].steps.append(seconds)
         self._step_reports.setdefault(iteration, {})[index] = at
 
@@ -145,18 +125,12 @@ class ShardTimings:
             reports.pop(index, None)
 
     def furthest_behind(self) -> int | None:
-        """Return the index of the shard that persistently lags most, or None if none does.
-
-        Its delay may be too short for it to count as slow.
-        """
+        """Return the shard that persistently lags most, even if too little to be slow; or None."""
         lagging = (index for index, shard in self._shards.items() if shard.lagging >= _CONFIRMING_WINDOWS)
         return max(lagging, key=lambda index: self._shards[index].delay_seconds or 0.0, default=None)
 
     def metrics_of(self, index: int, parameter_bytes: int) -> ShardMetrics:
-        """Return the step time and the delay of shard `index`, and whether it is slow, for the job's status.
-
-        `parameter_bytes`, the size of the shard's parameters, is copied into the result.
-        """
+        """Return the step time and the delay of shard `index`, and whether it is slow."""
         shard = self._shards.get(index) or _Shard()
         return ShardMetrics(
             index=index,
@@ -177,10 +151,7 @@ class ShardTimings:
             shard.close_window(self.iteration_seconds, expected_behind=index in larger)
 
     def _behind_because_larger(self) -> set[int]:
-        """Return the shards that are expected to lag because they hold more parameters than the others.
-
-        Moving those would not help. Shards are unequal if the optimizer needs whole tensors.
-        """
+        """Return the shards that lag because they are larger, as with whole tensors. A move cannot help."""
         measured = {
             index: (shard.received, median(shard.steps))
             for index, shard in self._shards.items()
@@ -198,11 +169,7 @@ class ShardTimings:
 
 
 def _lags(times: Mapping[int, float]) -> dict[int, float]:
-    """Return by how many seconds each shard's time is later than the median shard's.
-
-    With an even number of shards, the median is the earlier of the middle two. The result is empty for fewer
-    than two.
-    """
+    """Return by how many seconds each shard is later than the median shard; nothing for only one."""
     if len(times) < 2:
         return {}
     usual = median_low(times.values())

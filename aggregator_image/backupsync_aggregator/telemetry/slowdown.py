@@ -14,39 +14,31 @@ from backupsync.control_api import AggregatorTiming, SlowdownCause
 from backupsync.runtime.cpu_usage import CpuTimes
 
 MIN_DELAY_SECONDS: Final = 0.02
-"""The least added delay per iteration at which the aggregator can count as slow. Shorter delays also occur
-among healthy processes that share a CPU."""
+"""Shorter delays per iteration also occur among healthy processes that share a CPU."""
 MIN_DELAY_SHARE: Final = 0.1
-"""The fraction of an iteration's time that an added delay must reach before the aggregator can count as
-slow."""
+"""The fraction of an iteration's time that an added delay must reach."""
 MIN_SLOWDOWN: Final = 1.5
-"""The factor by which the aggregator's CPU time per iteration (running, waiting for a CPU or throttled) must
-exceed its usual value for it to count as slow. A shared CPU varies by less."""
+"""The factor by which the aggregator's `CpuTimes` must grow. A shared CPU varies by less."""
 MIN_EXPLAINED: Final = 0.5
-"""The fraction of an iteration's added delay that the growth of the aggregator's own CPU times must explain,
-for the aggregator to be blamed for it."""
+"""The fraction of the added delay that the growth of those times must explain."""
 MIN_THROTTLED: Final = 0.25
-"""The fraction of an iteration's added delay that added CPU throttling must reach to be named as the cause of
-a slow aggregator. Moving it to another node would leave that much of the delay."""
+"""From this fraction of the delay, throttling is the cause: a move to another node would leave it."""
 AT_LIMIT: Final = 0.8
-"""The fraction of its CPU limit at which an aggregator that mostly waits for a CPU is taken to be throttled.
-Its usage is measured over the time in which no worker computes. The kernel may count the throttling only in
-the pod's cgroup, which the container cannot read."""
+"""An aggregator that mostly waits for a CPU is throttled at this fraction of its limit, measured while no
+worker computes. The kernel may count throttling only in the pod's cgroup, which the container cannot read.
+"""
 HOST_EXPONENT: Final = 2
-"""The exponent by which a slowdown of the workers raises the threshold for a slow aggregator. If the workers
-have become k times slower too, `MIN_SLOWDOWN` is multiplied by k to this power. A loaded machine does not
-slow all of its processes alike."""
+"""If the workers are k times slower too, `MIN_SLOWDOWN` is multiplied by k to this power, because a loaded
+machine does not slow all of its processes alike.
+"""
 STAYS_SLOW: Final = 0.5
-"""An aggregator that is marked as slow stays so until its delay falls below this fraction of the thresholds
-for becoming slow. This keeps the mark from flapping."""
+"""An aggregator stays slow down to this fraction of the thresholds, so that the mark does not flap."""
 CONFIRMING_WINDOWS: Final = 3
-"""How many measurement windows in a row, of a few seconds each, are needed to learn the aggregator's usual
-times, to confirm that it has become slow, or to confirm that it has recovered."""
+"""The windows in a row that are needed to learn the usual times, or confirm a slowdown or recovery."""
 CONFIRMING_SECONDS: Final = 30.0
 """The least time for which the aggregator must stay slower than usual before it is reported as slow."""
 REMEMBERED_WINDOWS: Final = 720
-"""How many past measurement windows without a slowdown the aggregator's usual times are taken from. They
-cover an hour or more, so that a gradual slowdown shows too."""
+"""The healthy windows behind the usual times. They cover an hour or more, so a gradual change shows."""
 
 
 class Window(NamedTuple):
@@ -56,8 +48,7 @@ class Window(NamedTuple):
     """The total duration of the iterations that were averaged."""
     iteration_seconds: float
     exchange_seconds: float
-    """The mean seconds per iteration in which the slowest accepted worker was not working. That time goes to
-    transfers and to the aggregator's update."""
+    """The mean time per iteration beyond the slowest accepted worker's, for transfers and the update."""
     cpu: CpuTimes
     """The seconds per iteration for which the aggregator ran, waited for a CPU, and was throttled."""
     worker_seconds: float
@@ -87,11 +78,9 @@ class History(NamedTuple):
     lost_seconds: float = 0.0
     """The training time that the aggregator's current slowdown has cost, even if it is not confirmed yet."""
     calm_windows: int = 0
-    """For an aggregator that is marked as slow, the number of latest measurement windows in a row that showed
-    no slowdown. Enough of them remove the mark."""
+    """For a slow aggregator, the latest windows in a row without a slowdown."""
     timing: AggregatorTiming | None = None
-    """The aggregator's latest and usual timings and any slowdown, for the job's status. None until its usual
-    times are known."""
+    """The latest and usual timings and any slowdown; None until the usual times are known."""
 
 
 def advance(history: History, window: Window) -> History:
@@ -118,10 +107,7 @@ def advance(history: History, window: Window) -> History:
 
 
 def usual_for(window: Window, healthy: Sequence[Window]) -> Usual:
-    """Return the timings to expect in `window`: the medians of the past windows without a slowdown.
-
-    The aggregator's times are scaled up if the job has more workers now, because its work grows with them.
-    """
+    """Return the medians of the `healthy` windows, scaled up if the job has more workers now."""
     growth = [max(1.0, window.live / past.live, window.required / past.required) for past in healthy]
     scaled = list(zip(healthy, growth, strict=True))
     cpu_times = (past.cpu.scaled(factor) for past, factor in scaled)
@@ -138,10 +124,7 @@ def delay_matters(delay_seconds: float, iteration_seconds: float) -> bool:
 
 
 def find_cause(window: Window, usual: Usual, *, is_slow: bool = False) -> SlowdownCause | None:
-    """Return why the aggregator was slower in `window` than `usual`; None if it was not to blame.
-
-    With `is_slow`, it is already marked as slow, and lower thresholds apply.
-    """
+    """Return why the aggregator was to blame for `window`, if at all; `is_slow` lowers the thresholds."""
     strictness = STAYS_SLOW if is_slow else 1.0
     delay = window.exchange_seconds - usual.exchange_seconds
     if not delay_matters(delay / strictness, window.iteration_seconds):

@@ -15,26 +15,20 @@ from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership, 
 from backupsync_aggregator.telemetry.slowdown import History, Window, advance, delay_matters
 
 WINDOW_SECONDS: Final = 5.0
-"""The least duration of a window over which the aggregator's speed is measured. It spans many periods of a
-CPU limit, which are 0.1 s long."""
+"""A window spans many periods of a CPU limit, which are 0.1 s long."""
 WINDOW_ITERATIONS: Final = 4
-"""The fewest iterations in a window over which the aggregator's speed is measured. The number is small,
-because a slow aggregator completes few."""
+"""The fewest iterations in a window. It is small, because a slow aggregator completes few."""
 
 
 @dataclass
 class _Sums:
-    """The running totals of the current window over which the aggregator's speed is measured.
-
-    In mode Async, one update for each live worker counts as one iteration.
-    """
+    """The current window's totals. In mode Async, one update for each live worker is one iteration."""
 
     cpu_before: CpuTimes
     live: int
     required: int
     all_iterations: float = 0.0
-    """The number of iterations in the current measurement of the aggregator's speed. Unlike `iterations`, it
-    includes those with a pause, such as for a checkpoint."""
+    """Unlike `iterations`, this includes those with a pause, such as for a checkpoint."""
     iterations: float = 0.0
     seconds: float = 0.0
     working_seconds: float = 0.0
@@ -84,21 +78,16 @@ class SlowdownMonitor:
         self._history = History()
         self._sums: _Sums | None = None
         self._is_warm = False
-        """Whether the first measurement window is over. That one is ignored, because it includes one-off
-        setup."""
+        """Whether the first window is over. That one is ignored, because it includes one-off setup."""
         self._has_pause = False
         """Whether the current iteration includes a checkpoint, an evaluation or a wait for a worker."""
         self._skips_iterations = False
         self._working_seconds = 0.0
-        """The longest time that a worker spent loading data and computing, among the accepted gradients of
-        the current iteration."""
+        """The longest time for loading data and computing among this iteration's accepted gradients."""
 
     @property
     def timing(self) -> AggregatorTiming | None:
-        """The aggregator's latest and usual times per iteration, and any slowdown.
-
-        It is None until the usual times are known.
-        """
+        """The latest and usual timings and any slowdown; None until the usual times are known."""
         return self._history.timing
 
     @property
@@ -108,10 +97,7 @@ class SlowdownMonitor:
 
     @property
     def has_new_delay(self) -> bool:
-        """Whether iterations have just become slower for a reason other than the workers' computing.
-
-        It compares the unfinished measurement window with the last one, so the cause is not known yet.
-        """
+        """Whether the unfinished window shows a delay beyond the workers' time, of a cause yet unknown."""
         sums = self._sums
         if sums is None or not sums.iterations or self.timing is None:
             return False
@@ -137,10 +123,7 @@ class SlowdownMonitor:
 
     @contextmanager
     def skip_iterations(self) -> Iterator[None]:
-        """Return a context in which iterations are left out of the measurement of the aggregator's speed.
-
-        It is used while another thread writes a checkpoint.
-        """
+        """Leave iterations out of the measurement, as while another thread writes a checkpoint."""
         with self.pause():
             self._skips_iterations = True
             try:

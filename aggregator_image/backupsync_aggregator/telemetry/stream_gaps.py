@@ -7,17 +7,14 @@ from backupsync_aggregator.round import MemberView
 from backupsync_aggregator.round.events import MemberId
 
 MIN_ADVANCE: Final = 100
-"""The mini-batches by which the job must advance before it checks again whether a worker that is behind in
-its data stream is catching up. The job moves in jumps of a whole iteration, so a shorter comparison would
-show only those."""
+"""The mini-batches between two checks. The job moves in jumps of an iteration, which fewer would show."""
 
 
 class _Measurement(NamedTuple):
     position: int
     job_position: int
     accepted: int
-    """The number of the worker's accepted gradients at this measurement. If that changes, the worker has
-    caught up with its data stream in between."""
+    """If the worker's number of accepted gradients changes, it has caught up in between."""
     is_gap_lasting: bool = False
 
 
@@ -28,11 +25,10 @@ class StreamGaps:
         self._measurements: dict[MemberId, _Measurement] = {}
 
     def update(self, members: Mapping[MemberId, MemberView], job_position: int | None) -> bool:
-        """Record how far workers are behind in their data stream; return whether one is not catching up.
+        """Record the workers' positions, and return whether one reads no faster than the job advances.
 
-        That means that it reads on, but no faster than the job advances. `job_position` is the number of the
-        job's next mini-batch in a stream that all workers share. If it is None, the mini-batch to which each
-        worker is skipping ahead is used instead, although that changes only when the worker has reached it.
+        Without the `job_position` in a shared stream, each worker's target is used, although that changes
+        only when the worker has reached it.
         """
         self._measurements = {
             member: earlier

@@ -27,36 +27,27 @@ from backupsync.trace.files import MIN_TRACE_BYTES, decode, encode, resumed_in
 _PRESERVED: Final = "whole-"
 """Prefix for the preserved copy of a trace that was started by a version without a size limit."""
 Work = Generator[bool, None, None]
-"""A generator that does a long computation in small steps. Each step yields True if it is only waiting, such
-as for the disk."""
+"""A long computation in small steps. Each yields True if it is only waiting, such as for the disk."""
 _SPACE_DIVISOR: Final = 4
-"""The trace may use 1/_SPACE_DIVISOR of the disk space that is available to it, but at least
-`MIN_TRACE_BYTES`. The rest is for checkpoints."""
+"""The trace may use its disk space divided by this, or `MIN_TRACE_BYTES`. The rest is for checkpoints."""
 _TRIGGER_PERCENT: Final = 60
-"""The percentage of its size limit at which the trace is compacted. Compaction keeps half of that size, so
-that the old and the new file, which both exist for a while, stay within the limit."""
+"""The percentage of its limit at which the trace is compacted to half, so that both files fit."""
 _MIN_GROWTH_PERCENT: Final = 25
-"""The percentage by which a compacted trace must grow before it is compacted again. With many workers, the
-summary of the old lines alone can exceed the size that triggers compaction."""
+"""The growth before the next compaction. With many workers, the summary alone can exceed the trigger."""
 _CHECK_SECONDS: Final = 1.0
 _RETRY_SECONDS: Final = 60.0
 """How long to wait before trying again to compact (shrink) the trace file after that has failed."""
 _STEP_SECONDS: Final = 0.002
-"""How long the event loop works on compacting the trace at a time, before it handles workers' messages
-again."""
+"""How long the event loop compacts at a time, before it handles workers' messages again."""
 _URGENT_STEP_SECONDS: Final = 0.01
-"""How long the event loop works on compacting the trace at a time while the file exceeds its size limit, as
-it can when the limit falls."""
+"""The same while the file exceeds its limit, as it can when the limit falls."""
 _EPOCH: Final = re.compile(r"(.+-epoch-)(\d+)\.jsonl")
 
 _log = logging.getLogger(__name__)
 
 
 class Compaction:
-    """Shrinks a trace to about `keep` bytes in small steps, by replacing its oldest lines with a summary.
-
-    `files` are the trace's files in order, of which the last is still being written.
-    """
+    """Shrinks the `files` of a trace to about `keep` bytes, in small steps, by summarizing old lines."""
 
     def __init__(self, files: Sequence[Path], keep: int) -> None:
         self.temporary = files[-1].with_name(f".{files[-1].name}.shorter")
@@ -67,10 +58,7 @@ class Compaction:
         self._work = self._compact()
 
     def step(self, seconds: float) -> bool:
-        """Go on shrinking the trace file for about `seconds`, and return whether that is done.
-
-        Raises OSError or TraceError.
-        """
+        """Work for about `seconds`, and return whether it is done. Raises OSError or TraceError."""
         until = time.perf_counter() + seconds
         try:
             return all(not waits and time.perf_counter() < until for waits in self._work)
@@ -116,10 +104,7 @@ class Compaction:
             yield from _to_disk(new)
 
     def _summarize(self, files: Sequence[IO[bytes]], resumed: list[int], new: IO[bytes]) -> Work:
-        """Write to `new` the trace's header, and one summary line that replaces its oldest lines.
-
-        `files` are left at the first line to keep. `resumed` holds the iterations at which the job resumed.
-        """
+        """Write the header and a summary to `new`, and leave `files` at the first line to keep."""
         bytes_left = sum(os.fstat(file.fileno()).st_size for file in files) - self._keep
         lines = _lines(files)
         header = decode(next(lines, b""))
@@ -144,10 +129,7 @@ class Compaction:
 
 
 def _had_no_limit(trace: Path) -> bool:
-    """Whether the trace was started by a version of BackupSync that did not limit its size.
-
-    That shows in its header: the format is older, and the recorded manifest has no `spec.trace`.
-    """
+    """Whether the trace was started by a version of BackupSync that did not limit its size."""
     with trace.open("rb") as file:
         header = decode(file.readline())
     if not isinstance(header, Header) or header.trace_version >= SUMMED_VERSION:
@@ -173,11 +155,7 @@ def _to_disk(file: IO[bytes]) -> Work:
 
 
 class TraceFile:
-    """Appends lines to the trace, the job's log of gradients and updates, and keeps it within `limit` bytes.
-
-    Near the limit, `compact` replaces the oldest lines with a summary. `capacity` is the pod's ephemeral
-    storage limit in bytes, if it has one; the trace takes only a share of it.
-    """
+    """Appends to the trace, and keeps it within `limit` and a share of the pod's storage `capacity`."""
 
     def __init__(self, path: Path, limit: int, capacity: int | None = None) -> None:
         self.path = path
@@ -188,15 +166,12 @@ class TraceFile:
         self.allowed = limit if capacity is None else min(limit, _share_of(capacity))
         """The bytes that the trace may take: the manifest's limit, or less if disk space is short."""
         self.reserved = 0
-        """The free bytes on the trace's volume that future checkpoints and models will need, and that the
-        trace must therefore not use."""
+        """The free bytes on the trace's volume that future checkpoints and models will need."""
         self._limit = self.allowed
         self._min_size = 0
-        """The bytes that the trace must exceed before it is compacted again, so that it has grown enough
-        since the last time; 0 before the first compaction."""
+        """The size that the trace must exceed before it is compacted again."""
         self._trigger_size = 0.0
-        """The bytes in this aggregator's own trace file above which compaction starts, as of the last check.
-        The files of earlier aggregators are already subtracted."""
+        """The size of this aggregator's own file above which compaction starts, as of the last check."""
         self._earlier: list[Path] = []
         self._writer: TraceWriter | None = None
         self._compaction: Compaction | None = None
@@ -240,11 +215,7 @@ class TraceFile:
                 self._fail(error)
 
     def compact(self, now: float) -> int | None:
-        """Do a short step of shrinking the trace if it is near its size limit.
-
-        When a compaction completes, return the first iteration whose lines are kept in full, and otherwise
-        None. `now` is the time in seconds, which limits how often the free space is checked.
-        """
+        """Do a short step of any due compaction. At its end, return the first iteration kept in full."""
         writer = self._writer
         if writer is None:
             return None

@@ -12,11 +12,7 @@ _ONE_HOST: Final = ("ipc://", "tcp://127.", "tcp://localhost:", "tcp://[::1]:")
 def traffic_of(
     schema: Schema, aggregation: AggregationSpec, endpoint: str, iteration: int, at: float
 ) -> Traffic:
-    """Return the trace line that records how many bytes one gradient and one parameter update take.
-
-    Message headers are not counted. The aggregator's `endpoint` shows whether the job runs on one host.
-    `iteration` and `at` are the line's iteration and timestamp.
-    """
+    """Return the trace line with the bytes of one gradient and one parameter update, without headers."""
     wire = aggregation.wire
     gradient = schema.gradient_elements * (1 if wire.packs else schema.gradient_item_bytes(wire))
     trainable = gradient if wire.compresses else schema.section_bytes(schema.moving[: len(schema.trainable)])
