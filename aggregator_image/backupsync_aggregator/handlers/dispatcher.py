@@ -58,8 +58,7 @@ class Dispatcher:
         self._scripts = scripts
         self._job_order = order
         self._span = (0.0, 0.0)
-        """The earliest and the latest time at which the message that is being handled can have arrived, in
-        seconds on the aggregator's clock."""
+        """The earliest and the latest time at which the current message can have arrived."""
         self._from_member: dict[type, Callable[[Peer, Any, Buffer | None], None]] = {
             wire.Initial: handshake.on_initial,
             wire.InitialDone: lambda peer, message, _: handshake.on_initial_done(peer, message),
@@ -91,18 +90,12 @@ class Dispatcher:
             wire.ShardUnreachable: self._on_shard_unreachable,
         }
         self._holding: dict[Peer, wire.Commit] = {}
-        """The workers whose messages are held back until the shards have received their gradient, each with
-        the COMMIT message that announced that gradient."""
+        """The workers whose messages are held until the shards have their gradient, each with its COMMIT."""
 
     def take(
         self, route: bytes, frames: Sequence[zmq.Frame], now: float, since: float, *, was_held: bool = False
     ) -> None:
-        """Decode and handle a worker's message from the connection with the ZeroMQ routing id `route`.
-
-        It arrived between `since` and `now`, in seconds on the aggregator's clock. `was_held` means that it
-        arrived earlier, and was held back until the parameter server's shards had the worker's gradient.
-        Raises Rejected if it is malformed or out of place.
-        """
+        """Handle a message that arrived between `since` and `now`, or earlier if it `was_held`."""
         self._span = (since, now)
         peer = self._peers.by_route(route)
         try:
@@ -134,10 +127,7 @@ class Dispatcher:
             self._on_former_member(route, message)
 
     def release_held(self) -> list[tuple[bytes, Sequence[zmq.Frame]]]:
-        """Return the workers' messages that no longer have to wait for the shards to receive a gradient.
-
-        Each is a pair of routing id and frames, which the caller passes to `take` again.
-        """
+        """Return the routes and frames that no longer wait for the shards, to be passed to `take`."""
         released = []
         for peer, commit in list(self._holding.items()):
             is_gone = self._peers.by_route(peer.route) is not peer
@@ -148,11 +138,7 @@ class Dispatcher:
         return released
 
     def _hold_if_early(self, peer: Peer, message: wire.FromWorker) -> bool:
-        """Return whether a worker's message must be held back until the shards have received its gradient.
-
-        A COMMIT that arrives too early marks the worker as waiting, so that its later messages stay in order
-        behind it.
-        """
+        """Whether a message must be held, as an early COMMIT and all that follow it are."""
         if isinstance(message, wire.ShardUnreachable | wire.Noticed):  # that gradient may never arrive
             return False
         if isinstance(message, wire.Commit) and peer not in self._holding:
@@ -162,13 +148,9 @@ class Dispatcher:
         return peer in self._holding
 
     def _on_former_member(self, route: bytes, message: object) -> None:
-        """Handle a message on a connection that does not belong to a current worker of the job.
-
-        A worker that exits counts as lost before its last messages are read, so its warnings and heartbeats
-        are still recorded, unless they are about another program. Raises Rejected unless the aggregator had
-        told the worker to leave.
-        """
+        """Handle a message from no current member. Raises Rejected unless it was told to leave."""
         member = self._peers.former_member(route)
+        # A worker that exits counts as lost before its last warnings and heartbeats are read.
         if member is not None and member not in self._handshake.refused:
             self._scripts.from_former_member(member, message)
         if not self._peers.was_dismissed(route):

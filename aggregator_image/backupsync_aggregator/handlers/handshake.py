@@ -56,21 +56,17 @@ class HandshakeCallbacks(NamedTuple):
     feed: Callable[[events.Event], None]
     """Passes an event to the aggregator's training state machine."""
     apply_desired: Callable[[], None]
-    """Applies any desired state that has newly arrived from the operator or `backupsync run`, so that the
-    list of workers that may join is up to date."""
+    """Applies any new desired state, so that the list of workers that may join is up to date."""
     weights: Callable[[bytes], tuple[wire.WeightsHeader, list[memoryview]]]
-    """Builds the reply to a worker's request for the weights from which the job warm-starts. It takes the MAC
-    with which the aggregator authenticates itself, and returns a header and each tensor's bytes."""
+    """Builds the reply to a request for the starting weights, given the aggregator's MAC."""
     program: Callable[[str, Mapping[str, bytes | None]], None]
-    """Called with a worker's name and the digests of its program's files. Raises Rejected if the worker runs
-    another program than the job."""
+    """Called with a worker's name and its files' digests. Raises Rejected for another program."""
     has_program: Callable[[], bool]
     """Returns whether the job has digests yet, with which a joining worker's must be compared."""
     optimizer: Callable[[OptimizerDescription], None]
     """Called with a worker's optimizer. Raises Rejected if the job has another."""
     on_schema: Callable[[Schema, OptimizerDescription | None], None]
-    """Called with the names and shapes of the model's tensors before their initial values arrive, and again
-    with the program's optimizer."""
+    """Called before the initial values arrive, and again with the program's optimizer."""
     stream_start: Callable[[int], wire.StreamStart | None]
     """Returns the first examples with which the worker of a rank should compare its stream, if any."""
 
@@ -79,9 +75,8 @@ class Handshake:
     """Authenticates the workers that connect, and admits them to training.
 
     The service creates it, and the dispatcher calls it on the event loop. A peer is admitted only if it
-    proves that it holds the job's key, and the operator (or `backupsync run`) has listed its rank and its
-    attempt number, which each replacement of a worker raises. It enters training once it has shown that it
-    runs the job's program.
+    proves that it holds the job's key, and the backend has listed its rank and attempt. It enters training
+    once it has shown that it runs the job's program. The `on_` methods raise Rejected.
 
     A new job takes its initial parameters from one worker, and the others wait until those have arrived. If
     that worker is lost, another is asked.
@@ -97,8 +92,7 @@ class Handshake:
         callbacks: HandshakeCallbacks,
     ) -> None:
         self.desired: frozenset[MemberId] = frozenset()
-        """The (rank, attempt) of each worker that may join, as last listed by the operator or `backupsync
-        run`. The attempt number tells a worker from its replacements."""
+        """The workers that may join, as last listed by the backend."""
         self.iteration = 0
         """The number of updates that the job has applied so far, which a joining worker is told."""
         self.refused: set[MemberId] = set()
@@ -130,21 +124,14 @@ class Handshake:
         return self._identity.wire.chunk_bytes if peer is self._provider else 0
 
     def on_hello(self, route: bytes, hello: wire.Hello, now: float) -> None:
-        """Answer the HELLO of a connecting worker, ZeroMQ peer `route`, with an authentication challenge.
-
-        Raises Rejected if it belongs to another job.
-        """
+        """Answer a connecting worker with a challenge, unless it belongs to another job."""
         with _naming_peer(hello):
             challenge = self.auth.challenge(route, hello, now)
         self._peers.reopen(route)
         self._sender.send(Peer(route, hello, seen=now), challenge)
 
     def on_proof(self, route: bytes, proof: wire.Proof, now: float) -> None:
-        """Verify a worker's answer to the authentication challenge, and admit it to the job.
-
-        Raises Rejected if it lacks the job's key, speaks another protocol version, is not in the latest
-        desired state, or has a different model.
-        """
+        """Verify a worker's key, protocol version, membership and model, and admit it."""
         self._callbacks.apply_desired()
         with _naming_peer(self.auth.claimed(route)):
             hello, _, mac = self.auth.verify(route, proof)
@@ -156,19 +143,13 @@ class Handshake:
             self.accept_program(peer)
 
     def on_fetch(self, route: bytes, fetch: wire.FetchWeights) -> None:
-        """Send the weights from which the job warm-starts to the ZeroMQ peer `route`, without admitting it.
-
-        Raises Rejected unless `fetch` proves that the peer holds the job's key.
-        """
+        """Send the starting weights to a peer that proves the job's key, without admitting it."""
         with _naming_peer(self.auth.claimed(route)):
             mac = self.auth.verify(route, fetch).mac
         self._sender.send_weights(route, *self._callbacks.weights(mac))
 
     def on_program(self, peer: Peer, message: wire.ProgramDigests) -> None:
-        """Compare a worker's files with the job's, and turn the worker away if it runs another program.
-
-        A worker reports them right after it is welcomed, and again whenever its program has imported more.
-        """
+        """Turn a worker away if its files, reported on joining and after imports, are not the job's."""
         try:
             self._callbacks.program(f"worker {peer.hello.rank} (attempt {peer.hello.attempt})", message.files)
         except Rejected as error:
@@ -207,17 +188,11 @@ class Handshake:
             self._callbacks.feed(events.MemberLeft(peer.member, error.detail, was_refused=True))
 
     def on_initial(self, peer: Peer, message: wire.Initial, payload: Buffer | None) -> None:
-        """Store a chunk of the model's initial weights, which one worker sends.
-
-        Raises Rejected if the chunk is malformed, or `peer` was not asked for the weights.
-        """
+        """Store a chunk of the initial weights, from the worker that was asked for them."""
         self._initial_state_from(peer).put(message, payload)
 
     def on_initial_done(self, peer: Peer, message: wire.InitialDone) -> None:
-        """Start training from the initial weights, which the worker `peer` has finished sending.
-
-        If they are unusable, this raises Rejected, and another worker is asked for them.
-        """
+        """Start training from the initial weights. If they are unusable, another worker is asked."""
         state = self._initial_state_from(peer)
         self._forget_provider()
         try:
@@ -228,10 +203,7 @@ class Handshake:
             raise
 
     def enter_all(self) -> None:
-        """Let the workers that waited for the job's initial parameters start training.
-
-        A worker whose model differs from the job's is refused.
-        """
+        """Let the workers that waited for the initial parameters train, unless their model differs."""
         for peer in self._peers:
             try:
                 if peer.schema is not None:
@@ -304,10 +276,7 @@ class Handshake:
         self._refuser.clear(peer)
 
     def _memory_for(self, schema: Schema) -> SharedMemory | None:
-        """Allocate shared memory for a worker's gradients and buffers.
-
-        Returns None if shared memory is disabled or cannot be allocated. The worker then uses its socket.
-        """
+        """Allocate shared memory for a worker's gradients and buffers; None if it must use its socket."""
         if not self._identity.shares_memory:
             return None
         try:
@@ -328,10 +297,7 @@ class Handshake:
         return unfilled and self._provider is None
 
     def _ask(self, peer: Peer, schema: Schema) -> None:
-        """Choose this worker to send the model's initial weights.
-
-        Raises Rejected if they do not fit in the aggregator's memory.
-        """
+        """Choose this worker to send the initial weights. Raises Rejected if they do not fit in memory."""
         self._callbacks.on_schema(schema, None)
         try:
             self._initial = InitialState(
@@ -347,10 +313,7 @@ class Handshake:
         self._initial = None
 
     def _supersede(self, old: Peer, new: Peer) -> None:
-        """Drop a worker's `old` connection, because the same worker has connected again as `new`.
-
-        If `new` is a restarted process, the old process is told that it has been replaced.
-        """
+        """Drop a worker's `old` connection, and tell it so if `new` is a restarted process."""
         self._peers.forget(old)
         new.in_round = old.in_round  # so that the round is notified if it is lost before it enters
         if self._executor.store is not None:

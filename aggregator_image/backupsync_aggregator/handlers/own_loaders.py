@@ -15,11 +15,11 @@ _MAX_FINGERPRINTS: Final = 100_000
 _MAX_EXAMPLES: Final = 2 * wire.MAX_OWN_EXAMPLES
 """How many examples are remembered, to bound memory. It leaves room for replacements."""
 _MIN_TELLING_MATCHES: Final = 8
-"""In how many shared examples a field must be equal with another value than its most common one. Fewer may be
-chance, as with the labels of a dataset that ignores its index and samples at random."""
+"""In how many shared examples a field must be equal, with another value than its most common one. Fewer may
+be chance, as with the labels of a dataset that ignores its index and samples at random.
+"""
 _WARNED_EXAMPLES: Final = 64
-"""How many shared indices cause a warning if their examples cannot be compared. That is enough for most
-labels to prove the fault first."""
+"""The shared indices that cause a warning if nothing can be compared. Most labels prove the fault first."""
 _MIN_LOSS_FRACTION: Final = 0.05
 """The fraction by which the losses of a late and an accepted mini-batch must differ to count as different."""
 _HARMLESS_SHARE: Final = 0.6
@@ -128,15 +128,13 @@ class _Overlap:
                 matches.add(value, other_value)
 
     def has_same_examples(self, *, is_built_alike: bool) -> bool:
-        """Whether equal indices are surely equal examples.
-
-        Augmentation may leave only one field equal. That suffices only for datasets that are built alike,
-        because each rank's own files may have the same labels.
-        """
+        """Whether equal indices are surely equal examples."""
         fields = self.fields.values()
         are_all_equal = all(
             not matches.has_differed and matches.count >= _MIN_TELLING_MATCHES for matches in fields
         )
+        # Augmentation may leave only one field equal. That suffices only for datasets that are built alike,
+        # because each rank's own files may have the same labels.
         is_same_dataset = is_built_alike or (self.is_complete and are_all_equal)
         return is_same_dataset and any(matches.is_telling for matches in fields)
 

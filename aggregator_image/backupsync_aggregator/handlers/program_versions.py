@@ -11,8 +11,7 @@ from backupsync.wire.frames import Rejected
 from backupsync_aggregator.program_code import OPTIMIZER_FILES
 
 _OUTPUT: Final = ""
-"""Takes the place of the digest of a file that the program writes itself, and that is therefore never
-compared."""
+"""Stands for the digest of a file that the program writes itself, and that is never compared."""
 _FROZEN: Final = frozenset({wire.LOCAL_PARAMETERS, wire.LOCAL_PARAMETER_SUMS})
 
 
@@ -30,8 +29,7 @@ class ProgramVersions:
         self._before: dict[str, str] = dict(progress.get("program", {}))
         self._session = session
         self._resumed_at: int = progress.get("iteration", 0)
-        """The iteration at which the job resumed. A warning about changed code or data names it, because the
-        warning stays in the status after later resumes."""
+        """A warning about changed code or data names it, as it stays in the status after later resumes."""
         frozen_names = sorted(_FROZEN.intersection(self._before))
         fixed_names = [*progress.get("program_fixed", {}).get(session, ()), *frozen_names]
         self._fixed = {name: self._before[name] for name in fixed_names}
@@ -53,10 +51,9 @@ class ProgramVersions:
         }
 
     def compare(self, worker: str, files: Mapping[str, bytes | None]) -> list[Remark]:
-        """Record the digests of a worker's files, and return each kind of warning about them once.
+        """Record a worker's digests, and return each kind of warning once. Raises Rejected.
 
-        None stands for a file that the program has written. Raises Rejected, and records nothing, if the
-        worker must not train in this job.
+        None stands for a file that the program has written. A rejection records nothing.
         """
         digests = {
             name: digest.hex()

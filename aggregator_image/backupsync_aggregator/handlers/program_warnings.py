@@ -16,9 +16,9 @@ from backupsync_aggregator.round.events import MemberId, WrongData
 from backupsync_aggregator.telemetry.recorder import Recorder
 
 _EQUAL_ITERATIONS: Final = 3
-"""In how many iterations two workers must send gradients with the same loss and norm before the job warns
-that they train on the same mini-batches. The values must differ between those iterations, to rule out
-coincidence."""
+"""The iterations in which two workers must send the same loss and norm before a warning. The values must
+differ between those iterations, to rule out coincidence.
+"""
 _SAME_GRADIENTS: Final = (
     "different workers send gradients with the same loss and norm, so they seem to train on the same "
     "mini-batches"
@@ -29,11 +29,7 @@ _SAME_GRADIENTS_REMEDY: Final = (
 
 
 class ScriptReports:
-    """Collects what workers report about the user's script, such as warnings and the end of its loop.
-
-    It also warns if the workers' data differs, or if they train on the same mini-batches. Warnings are
-    written to the job's trace, except those that apply only until the first worker joins.
-    """
+    """Collects what workers report about the user's script, and warns about their data in the trace."""
 
     def __init__(
         self,
@@ -57,27 +53,19 @@ class ScriptReports:
         self._late_losses = LateLosses()
         self._has_own_loader = False
         self._gradients: tuple[int, dict[tuple[float, float], int]] = (-1, {})
-        """The latest iteration and, for each (loss, gradient norm) sent in it, the first rank that sent it. A
-        repeat from another rank suggests that both train on the same mini-batch."""
+        """The latest iteration, and the first rank that sent each (loss, gradient norm) in it."""
         self._equal: dict[int, tuple[float, float]] = {}
         self._data = DataComparison()
 
     @property
     def after_loop(self) -> tuple[tuple[int, int], ...] | None:
-        """The (rank, attempt) of each worker whose script has left its training loop.
-
-        The attempt number tells a worker from its replacements. None if the job runs a `Program` class, which
-        has no code after the loop.
-        """
+        """The (rank, attempt) of each worker whose script has left its loop; None for a `Program`."""
         if not self._script:
             return None
         return tuple((member.rank, member.attempt) for member in sorted(self._after_loop))
 
     def startup_warnings(self, *, joined: bool) -> tuple[Remark, ...]:
-        """Return the warnings that apply only until the first worker joins the job.
-
-        `joined` says whether one has. Once it was True, the result is always empty.
-        """
+        """Return the warnings that apply only until the first worker has `joined`."""
         self._anybody_joined = self._anybody_joined or joined
         return () if self._anybody_joined else tuple(self._until_joined.values())
 
@@ -89,19 +77,12 @@ class ScriptReports:
             self.record(Remark(reasons.Reason(message.reason), message.fact, message.remedy))
 
     def heartbeat(self, member: MemberId, phase: str) -> None:
-        """Note if the `phase` in a worker's heartbeat says that its script has left the training loop.
-
-        That counts only once the job's training is over, because until then the script may start another
-        loop.
-        """
+        """Note a script that has left its loop, once training is over: until then it may start another."""
         if phase == wire.AFTER_LOOP and self._round.phase in ("Evaluating", "Succeeded"):
             self._after_loop.add(member)
 
     def note(self, note: wire.Note) -> None:
-        """Record a warning that a worker's process has sent over a separate connection (a NOTE message).
-
-        A note marked `until_joined` is shown only until the first worker joins.
-        """
+        """Record a warning that a worker's process has sent over a separate connection."""
         remark = Remark(reasons.Reason(note.reason), note.fact, note.remedy)
         if note.until_joined:
             self._until_joined.setdefault(note.reason, remark)

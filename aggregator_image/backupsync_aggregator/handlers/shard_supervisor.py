@@ -19,11 +19,7 @@ _PLACEMENT_SECONDS: Final = 0.1
 
 
 class ShardSupervisor:
-    """Watches a job's parameter server shards for the event loop, and reports their status.
-
-    It tells whether all have connected, whether one is lost, and whether a terminating one needs a
-    checkpoint.
-    """
+    """Watches a job's shards for the event loop, and reports their status."""
 
     def __init__(self, links: ShardLinks, spec: JobSpec) -> None:
         self.links = links
@@ -36,8 +32,7 @@ class ShardSupervisor:
         """Called once, when a shard of every index has connected."""
         self.partition: Callable[[], Partition | None] = lambda: None
         self.loss = ""
-        """Which shard was lost with its parameters and why, so that this aggregator cannot continue. Empty if
-        none was, or if another shard took over."""
+        """Which shard was lost with its part and why, so that this aggregator cannot continue; or ""."""
         self.grace_seconds = spec.run_policy.suspend_grace_seconds
 
     @property
@@ -51,10 +46,7 @@ class ShardSupervisor:
 
     @property
     def must_hand_over(self) -> bool:
-        """Whether a terminating shard has found no shard to take over its parameters in time.
-
-        The aggregator must then write a checkpoint and exit, and a new one resumes the job.
-        """
+        """Whether a terminating shard has found no successor in time, so a new aggregator must resume."""
         deadline = time.monotonic() - self._move_seconds
         leaving = (part.primary.leaving_since for part in self.parts.all)
         return any(since is not None and since < deadline for since in leaving)
@@ -67,17 +59,11 @@ class ShardSupervisor:
         return any(not (links.is_responsive(link) or links.is_suspected(link)) for link in primaries)
 
     def prepare_to_stop(self) -> None:
-        """Shorten the wait for unresponsive shards, because the aggregator has been told to stop.
-
-        The job can then still report a lost shard within the grace period.
-        """
+        """Shorten the wait for silent shards, so that a loss is reported within the grace period."""
         self.links.shorten_wait(self._move_seconds)
 
     def poll(self, *, ended: bool) -> None:
-        """Handle the shards' messages and, unless the job has `ended`, fail over from failed shards.
-
-        Raises ShardLost if a running job has lost the last copy of some parameters.
-        """
+        """Handle the shards' messages, and fail over unless the job has `ended`. Raises ShardLost."""
         self.links.receive()
         if ended:
             return
@@ -91,10 +77,7 @@ class ShardSupervisor:
             start()
 
     def release_terminating(self, leave: Leave) -> None:
-        """Send the message `leave` to the shards that got SIGTERM, so they exit now that the job has ended.
-
-        After a success, each first stays for part of its grace period, to serve the final parameters.
-        """
+        """Send `leave` to the shards that got SIGTERM, now that the job has ended."""
         # After a success, workers may still have to fetch the final parameters.
         deadline = time.monotonic() - (self._move_seconds if leave.why == "succeeded" else 0.0)
         for link in self.links.connected:
@@ -128,10 +111,7 @@ class ShardSupervisor:
         return tuple(sorted(statuses, key=lambda status: (status.index, status.attempt, status.state)))
 
     def part_statuses(self) -> tuple[PartStatus, ...]:
-        """Return which shard serves and which mirrors each part of the parameters.
-
-        The result is empty in a job without shard failover, and until the shards have their parameters.
-        """
+        """Return each part's primary and mirror; none without failover, or until the shards are filled."""
         filled = self._fails_over and self.partition() is not None
         return tuple(map(self._status_of_part, self.parts.all)) if filled else ()
 
