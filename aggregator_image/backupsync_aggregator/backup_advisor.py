@@ -13,45 +13,30 @@ from backupsync.trace import Line, Resized
 from backupsync_aggregator.round.events import SplitChosen
 
 _MIN_STEP_TIMES: Final = 16
-"""The fewest recent step times that are kept for each rank, to judge which split into workers (N) and backup
-workers (b) trains fastest."""
+"""The fewest recent step times that are kept for each rank."""
 
 
 class BackupAdvisor:
-    """Decides from the trace whether another split into workers (N) and backups (b) would train faster.
-
-    It updates the advice in the status and, unless the job only asks for recommendations, queues an event
-    that changes N.
-    """
+    """Advises another split into N and b, and unless it only recommends, queues the event that sets it."""
 
     def __init__(self, spec: JobSpec, noise_scale: Callable[[], float]) -> None:
         self.choice: SplitChoice | None = None
-        """The advice on the split into workers (N) and backup workers (b) that the status shows, or None
-        before there is any. Its message changes only when the advice does."""
+        """The advice in the status, if any. Its message changes only when the advice does."""
         self._spec = spec
         self._noise_scale = noise_scale
         self._collector = StepStatsCollector(spec.aggregation, _MIN_STEP_TIMES)
         self.resize_window(spec.stragglers.window.iterations)
         self._last_key: tuple[object, ...] = ()
         self._described = (0, 0)
-        """The numbers of workers (N) and backup workers (b) that the current advice is about. It is withdrawn
-        if they change."""
+        """The (N, b) that the advice is about. It is withdrawn if they change."""
         self._due: list[SplitChosen] = []
 
     def resize_window(self, iterations: int) -> None:
-        """Set how many recent step times are kept per worker, for the advice on the number of backup workers.
-
-        That is half of `iterations`, the period over which step times are compared, and at least
-        `_MIN_STEP_TIMES`.
-        """
+        """Keep each worker's step times of half a window of `iterations`."""
         self._collector.keep(max(_MIN_STEP_TIMES, iterations // 2))
 
     def on(self, line: Line, closes_window: bool) -> None:
-        """Record a trace line, for the advice on how many of the job's workers should be backups.
-
-        If the line ends a period over which step times are compared (`closes_window`), the advice is computed
-        again.
-        """
+        """Record a trace line, and compute the advice again if it closes a window."""
         self._collector.on(line)
         if isinstance(line, Resized) and self.choice and (line.required, line.backups) != self._described:
             split = f"N = {line.required}, b = {line.backups}"

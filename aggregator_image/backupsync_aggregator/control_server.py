@@ -26,9 +26,9 @@ from backupsync_aggregator.public_status import public_status
 
 MAX_BODY_BYTES: Final = 1024 * 1024
 MAX_DOWNLOADS: Final = 8
-"""The most pods that may download the job's uploaded project at once; further pods get a 503 and try again.
-Without this limit, downloads could exceed the server's connection limit and close each other's
-connections."""
+"""The most pods that download the project at once; others get a 503. More could exceed the server's
+connection limit, and close each other's connections.
+"""
 _FILE_CHUNK: Final = 1 << 18
 _STALL_SECONDS: Final = 60.0
 _ENDS: Final = ("Succeeded", "Failed", "Suspended")
@@ -39,11 +39,7 @@ _Response = tuple[HTTPStatus, str, bytes | Path]
 
 
 class Mailbox:
-    """Passes the job's desired state from the HTTP thread to the event loop, and the status back.
-
-    The operator or local runner posts that state: which workers belong to the job, whether to suspend, and so
-    on. The class is thread-safe.
-    """
+    """Passes the desired state from the HTTP thread to the event loop, and the status back. Thread-safe."""
 
     def __init__(self, first: Desired, wake: Callable[[], None]) -> None:
         self._lock = threading.Lock()
@@ -55,15 +51,10 @@ class Mailbox:
         self._status: AggregatorStatus | None = None
         self._read_at = float("-inf")
         self.end_seen = False
-        """Whether an HTTP client, such as the operator, has read the aggregator's status since the job
-        ended."""
+        """Whether the status has been read since the job ended."""
 
     def submit(self, desired: Desired) -> tuple[bool, tuple[int, int]]:
-        """Store the job's desired state for the event loop, unless a newer one has already arrived.
-
-        Returns whether it was accepted, and the version of the latest state: the leadership term of the
-        operator that sent it, and its generation number.
-        """
+        """Store `desired` unless it is outdated. Return whether it was accepted, and the latest `order`."""
         with self._lock:
             if desired.order < self._latest.order:
                 return False, self._latest.order
@@ -106,10 +97,7 @@ class Mailbox:
         return status
 
     def _is_saving(self, status: AggregatorStatus) -> bool:
-        """Whether the event loop writes the checkpoint of a stop, or completes the iteration before it.
-
-        The loop cannot say so in `status`, because it publishes none while it writes.
-        """
+        """Whether the loop, which publishes nothing while it writes, is at work on a stop's checkpoint."""
         if not (self._latest.suspend or self._latest.stop) or status.phase in _ENDS:
             return False
         return self._writing or (self.alive and status.phase == "Training" and status.reason != SHARD_LOST)
@@ -177,10 +165,7 @@ class ControlServer:
         self._thread.start()
 
     def announce(self, path: Path, attempt: int) -> None:
-        """Atomically write the server's port and `attempt` to a JSON file.
-
-        `attempt` counts the job's successive aggregators, and so tells which of them wrote the file.
-        """
+        """Atomically write the server's port and the aggregator's `attempt` to a JSON file."""
         temporary = path.with_name(f".{path.name}.{attempt}")
         try:
             temporary.write_text(json.dumps({"port": self.port, "epoch": attempt}), encoding="utf-8")

@@ -41,20 +41,15 @@ from backupsync_aggregator.telemetry.clocks import Clock
 
 _TICK_SECONDS: Final = 0.05
 _INSTANT: Final = 0.001
-"""The seconds within which a socket poll counts as returning at once. A poll that took longer has blocked, so
-the socket was empty until it returned."""
+"""A poll that took more seconds has blocked, so the socket was empty until it returned."""
 _SILENT_HEARTBEATS: Final = 2
-"""How many heartbeats a worker may miss before an iteration stops waiting for it. This applies where the job
-waits for particular workers: with the manifest's `adaptiveWait`, and with the policy Redistribute, under
-which the other workers compute the mini-batches of missing ones."""
+"""How many heartbeats a worker may miss before `adaptiveWait` or Redistribute stops waiting for it."""
 _BURST: Final = 256
 """The most messages that the event loop handles in a row before it checks its deadlines."""
 _BURST_SECONDS: Final = 1.0
-"""The longest time for which the event loop handles messages in a row, so that an aggregator that is short of
-CPU still updates its status."""
+"""The longest time for that, so that an aggregator that is short of CPU still updates its status."""
 LINGER_SECONDS: Final = 60.0
-"""How long the aggregator keeps serving the status of a job that has ended, for a backend (the operator or
-`backupsync run`) that has not read it yet."""
+"""How long the status of an ended job is served for a backend that has not read it yet."""
 STOP_SECONDS: Final = 1.0
 """How long at most the aggregator keeps serving the job's final status once it has been told to stop."""
 
@@ -80,8 +75,7 @@ class Components:
     wire: WireSpec
     """The job's network settings, which include the timeouts for silent and hanging workers."""
     chosen: Callable[[], Iterable[Event]]
-    """Returns the pending events that change the number of workers N, because another split into workers and
-    backup workers would train faster."""
+    """Returns the pending events by which `aggregation.choose` changes N."""
     scripts: ScriptReports
     order: JobOrder
     apply_settings: Callable[[LiveSettings], None]
@@ -113,8 +107,7 @@ class EventLoop:
         self._preemption = PreemptionSchedule()
         self._ticked_at = float("-inf")
         self._empty_at = parts.clock.now()
-        """When the workers' socket was last seen empty, which is the earliest time at which the next message
-        can have arrived."""
+        """When the socket was last seen empty, before which the next message cannot have arrived."""
         self._dispatcher = Dispatcher(
             parts.handshake, parts.peers, parts.executor, parts.sender, self.feed, parts.scripts, parts.order
         )
@@ -123,11 +116,7 @@ class EventLoop:
             parts.shards.links.on_long_wait = self._serve_backend
 
     def _serve_backend(self) -> None:
-        """Exchange status and desired state with the operator or `backupsync run` while shards are silent.
-
-        The event loop is blocked on those shards meanwhile. The status names them, so that they can be
-        declared lost.
-        """
+        """Exchange status and desired state while silent shards block the loop, so they can be given up."""
         assert self._parts.shards is not None
         links = self._parts.shards.links
         links.set_desired(self._parts.mailbox.latest.shards)
@@ -144,10 +133,7 @@ class EventLoop:
         self._parts.publisher.publish(self._round, self._parts.clock.now(), at_once=True)
 
     def run(self) -> None:
-        """Run the loop until the job has ended and its final status was read, or the process is stopped.
-
-        Raises Fenced if a newer aggregator has taken over the job.
-        """
+        """Run until the job's final status was read, or the process is stopped. Raises Fenced."""
         try:
             self._serve()
         except ShardLost as error:
@@ -189,10 +175,7 @@ class EventLoop:
                     shards.release_terminating(leave)
 
     def _wait_for_replacement(self, why: str) -> None:
-        """After a shard is lost, stop training and only serve the job's status, which says `why`.
-
-        This lasts until the aggregator's process is replaced or stopped.
-        """
+        """After a shard is lost, only serve the status, which says `why`, until this process is stopped."""
         parts = self._parts
         poller = zmq.Poller()
         assert parts.shards is not None
@@ -218,10 +201,7 @@ class EventLoop:
             parts.wake.clear()
 
     def _wait(self, poller: zmq.Poller) -> None:
-        """Wait for a message or a wake-up, but at most `_TICK_SECONDS`.
-
-        The wait also ends at the current iteration's deadline, if it has one.
-        """
+        """Wait for a message, a wake-up or the iteration's deadline, but at most `_TICK_SECONDS`."""
         begin = self._parts.clock.now()
         left = max(0.0, (self._round.deadline or math.inf) - begin)
         poller.poll(math.ceil(1000 * min(_TICK_SECONDS, left)))
@@ -235,11 +215,7 @@ class EventLoop:
         self._drain()
 
     def _drain(self) -> None:
-        """Pass all queued events to the training state machine, and execute the effects that it returns.
-
-        Connections that are lost meanwhile become events too. Afterwards, a checkpoint is written if one is
-        due.
-        """
+        """Pass all queued events and lost connections to the round, and then write any due checkpoint."""
         if self._feeding:
             return
         self._feeding = True
@@ -301,10 +277,7 @@ class EventLoop:
             self._drain()
 
     def _take_released(self) -> None:
-        """Handle the messages that had to wait until the shards had received their worker's gradient.
-
-        The wait also ends if the parameters were updated without that gradient, or the worker has left.
-        """
+        """Handle the messages that had to wait until the shards had received their worker's gradient."""
         while (store := self._parts.executor.store) is not None:
             if (resent := store.gradients.take_resent()) is not None:
                 self.feed(resent)
@@ -330,10 +303,7 @@ class EventLoop:
         dismissed.clear()
 
     def apply_desired(self) -> None:
-        """Apply the job's latest desired state, and any stop signal.
-
-        The operator or `backupsync run` sends that state, which lists the job's workers and settings.
-        """
+        """Apply the job's latest desired state, and any stop signal."""
         desired = self._take_desired()
         hands_over = desired is not None and self._save_for_handover(desired)
         if desired is not None:
@@ -379,7 +349,7 @@ class EventLoop:
             self._desired = structs.replace(self._desired, suspend=False, stop=False)
 
     def _save_for_handover(self, desired: Desired) -> bool:
-        """Write a checkpoint if `desired` asks for a move to a new aggregator; return whether to exit now.
+        """Write a checkpoint if `desired` asks for a move, and return whether to exit now.
 
         Unlike after SIGTERM, no grace period limits the write, and training continues if it fails.
         """
@@ -430,10 +400,7 @@ class EventLoop:
             self._write_termination_message()
 
     def _grace_seconds(self, *, is_eviction: bool) -> float:
-        """Return the grace period in which the aggregator must write its last checkpoint, in seconds.
-
-        It is that of an eviction of its pod if `is_eviction`, and otherwise that of a suspension of the job.
-        """
+        """Return the time for the last checkpoint, in an eviction or else in a suspension."""
         settings = self._parts.publisher.settings
         suspend_seconds = math.inf if settings is None else settings.suspend_grace_seconds
         return (
@@ -445,11 +412,7 @@ class EventLoop:
         write_termination_message(encode_final_status(status), limit=MAX_BYTES)
 
     def _save_on_notice(self, store: ParameterStore) -> None:
-        """Write an extra checkpoint if one is due after a notice that a node is about to be removed.
-
-        One is due at once, and more for some minutes, even while no iteration completes. An iteration that is
-        already saved is not written again.
-        """
+        """Write an extra checkpoint if one is due after a preemption notice, even without iterations."""
         saver = self._parts.saver
         begin = self._parts.clock.now()
         if self._preemption.observe(self._desired.notice, begin):
@@ -489,10 +452,7 @@ class EventLoop:
 
 
 def desired_state_event(desired: Desired, *, stop: bool = False, saves_first: bool = False) -> DesiredState:
-    """Convert the workers and settings that the operator asks for into an event for the state machine.
-
-    With `stop`, the event asks training to stop even if `desired` does not.
-    """
+    """Convert `desired` into an event for the round, which with `stop` stops training in any case."""
     return DesiredState(
         desired.members,
         desired.workers,

@@ -15,10 +15,7 @@ from backupsync_aggregator.telemetry.trace_file import TraceFile
 
 
 def header_of(launch: AggregatorLaunch, started: float) -> Header:
-    """Return the trace's header, without the fields that depend on the model and the data.
-
-    `started` is the Unix time at which the job first started.
-    """
+    """Return the trace's header, without the fields that depend on the model and the data."""
     return Header(
         job=launch.job,
         uid=launch.uid,
@@ -47,10 +44,7 @@ def windows_of(spec: JobSpec) -> WindowBuilder:
 
 
 def desired_of(launch: AggregatorLaunch) -> Desired:
-    """Return the workers that should belong to the job, and its changeable settings, at the launch.
-
-    Raises BackupSyncError if they are invalid.
-    """
+    """Return the desired state at the launch. Raises BackupSyncError if it is invalid."""
     try:
         return msgspec.convert(launch.desired, Desired)
     except msgspec.ValidationError as error:

@@ -43,11 +43,7 @@ def main(launch: AggregatorLaunch) -> int:
 
 
 def run_with_exit_code(role: str, serve: Callable[[], int], *, begun: bool = False) -> int:
-    """Return the exit code of `serve`, or report its exception and return the code for that.
-
-    `role` names the process in the log. With `begun`, the job has run before, so an object store error counts
-    as a crash that is retried.
-    """
+    """Return the exit code of `serve`, or report its exception and return the code for that."""
     try:
         return serve()
     except Fenced as error:
@@ -88,10 +84,7 @@ def _serve(launch: AggregatorLaunch) -> int:
 
 
 def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:
-    """Open the job's checkpoint directory, and mark it as owned by this aggregator.
-
-    Earlier aggregators of the job can then no longer write to it.
-    """
+    """Open and claim the job's checkpoint directory, which fences earlier aggregators."""
     if (path := launch.checkpoint_directory) is None:
         return Claim(None, followed=False)
     if launch.resumed_by and not (is_store_url(path) or is_dir(Path(path))):
@@ -115,11 +108,7 @@ def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:
 
 
 def _with_trace_of(launch: AggregatorLaunch, claim: Claim) -> AggregatorLaunch:
-    """Return `launch`, with the trace file renamed if this job resumes another job's checkpoints.
-
-    The name then has the number under which this aggregator has locked the checkpoint directory. That is
-    higher than the earlier job's numbers, so the file sorts after that job's traces.
-    """
+    """Name the trace after the claimed epoch, so that it sorts after those of a job that is resumed."""
     if launch.trace_file is None or not (launch.resumed_by and claim.epoch):
         return launch
     trace = Path(launch.trace_file).with_name(trace_file(claim.epoch))

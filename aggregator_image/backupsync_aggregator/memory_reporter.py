@@ -14,19 +14,15 @@ from backupsync_aggregator.store.memory_estimate import copy_fits, estimate_memo
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 
 MESSAGE_SECONDS: Final = 30.0
-"""How long the container's termination message keeps the memory estimate after the status has it too, which
-gives the operator many polls to read it. The message is then emptied, because the kubelet reports the end of
-a crashed container's log only if it is empty."""
+"""How long the termination message keeps the estimate, which gives the operator many polls. It is then
+emptied, because the kubelet reports the end of a crashed container's log only if it is empty.
+"""
 
 _log = logging.getLogger(__name__)
 
 
 class MemoryReporter:
-    """Estimates how much memory the job's processes need, for the status and the termination message.
-
-    The estimate is renewed whenever the model's tensors, the number of workers or the mirrors per shard
-    change.
-    """
+    """Estimates how much memory the job's processes need, for the status and the termination message."""
 
     def __init__(self, job: BackupSyncJob, *, shards_on_cluster: bool = False) -> None:
         self.needs: MemoryNeeds | None = None
@@ -44,12 +40,7 @@ class MemoryReporter:
         self._published_since: float | None = None
 
     def on_schema(self, schema: Schema, program_optimizer: OptimizerDescription | None = None) -> None:
-        """Estimate how much memory the job's processes need for a model with the tensors in `schema`.
-
-        Call this before the tensors are allocated. Unless it is tiny, the estimate goes into the container's
-        termination message, which survives an OOM kill. If the program defines the optimizer, nothing is
-        estimated until a call has given it.
-        """
+        """Estimate the memory for `schema`. Call this before the tensors are allocated."""
         self._program_optimizer = program_optimizer or self._program_optimizer
         optimizer = self._program_optimizer
         if optimizer is None and self._spec.has_program_optimizer:
@@ -76,10 +67,7 @@ class MemoryReporter:
             self._published_since = None
 
     def copy_obstacle(self) -> str:
-        """Return why memory does not allow writing checkpoints in the background, or "" if it does.
-
-        A background write needs room for a second copy of the parameters and the optimizer state.
-        """
+        """Return why memory does not allow a copy of the state for a background write, or ""."""
         if self.needs is None or not self._copy_fits:
             return "without mirrored shards, this job has no spare memory for a copy of its state"
         if self.placement is None:
@@ -91,12 +79,7 @@ class MemoryReporter:
         return ""
 
     def refresh(self, schema: Schema, workers: int, now: float) -> None:
-        """Update the memory estimate, and clear it from the termination message after `MESSAGE_SECONDS`.
-
-        `schema` describes the model's tensors, and `workers` is the number of workers, or 0 to keep the last
-        one. Call this only while the job trains: once it has ended, the termination message holds its final
-        status.
-        """
+        """Update the estimate. Call this only in training: at the end, the message has the final status."""
         self._workers = workers or self._workers  # a replay reports none
         self.on_schema(schema)
         if self._published_since is None:
@@ -107,11 +90,7 @@ class MemoryReporter:
 
 
 def _limit_obstacle(process: str, limit_bytes: int | None, needed_mebibytes: int | None) -> str:
-    """Return a message if the memory limit of the named `process` is below its estimated need, or else "".
-
-    With such a limit, the job may fit only if it does not copy its state to write checkpoints in the
-    background. The result is also "" if either amount is None.
-    """
+    """Return a message if the memory limit of `process` is known to be below its estimated need."""
     if limit_bytes is None or needed_mebibytes is None or limit_bytes >= needed_mebibytes * MEBIBYTE:
         return ""
     return (

@@ -41,10 +41,7 @@ class OptimizerFiles(ProgramFiles):
         return {**self._expected, **self.used}
 
     def expect(self, digests: Mapping[str, str]) -> None:
-        """Require the job's hex `digests` of the files used so far, and of later ones. Raises EditedProgram.
-
-        The caller may add entries to `digests` afterwards.
-        """
+        """Require `digests`, which may grow, of the files used so far and later. Raises EditedProgram."""
         self._expected = digests
         for name, digest in self.used.items():
             if digests.get(name, digest) != digest:

@@ -27,10 +27,8 @@ _FIXED_WORDS: Final = frozenset(
 
 
 def public_status(status: AggregatorStatus) -> AggregatorStatus:
-    """Return `status` without any text that could come from the program or its data.
-
-    The job's name and uid stay, so that an operator that has lost its key still recognizes the aggregator.
-    """
+    """Return `status` without any text that could come from the program or its data."""
+    # The name and uid stay, so that an operator that has lost its key still recognizes the aggregator.
     return structs.replace(status, **_public_fields(status) | {"job": status.job, "uid": status.uid})
 
 

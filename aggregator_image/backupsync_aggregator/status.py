@@ -71,11 +71,8 @@ class RunWarnings:
     def refresh(
         self, round_: AnyRound, now: float, settings: LiveSettings | None, *, over: bool
     ) -> tuple[Remark, ...]:
-        """Work out the warnings for the job's status again, such as that checkpoints are slow; return them.
-
-        `round_` is the aggregator's training state, and `settings` are those that can be edited while the job
-        runs, if known. `over` means that the job has ended and its counts are final. Each kind of warning is
-        also logged once, and a new failure to write a checkpoint is recorded in the trace.
+        """Return the status's warnings, and log each kind once. If the job is `over`, its counts
+        are final.
         """
         if settings is not None and settings.checkpoint_intervals is not None:
             self._manifest = _with_intervals(self._manifest, settings.checkpoint_intervals)
@@ -127,10 +124,7 @@ class RunWarnings:
         return remark.reason == reasons.EXCHANGE_BOTTLENECK and remark.reason not in self._logged
 
     def _count_unsaved(self, iteration: int, now: float) -> None:
-        """Record in the trace a failure to write a checkpoint or the model, unless the last call saw it too.
-
-        The line is stamped with `iteration` and the time `now`.
-        """
+        """Record in the trace a new failure to write a checkpoint or the model."""
         problem = self._saver.problem
         if problem and problem != self._unsaved:
             self._recorder.write(Unsaved(at=now, iteration=iteration, error=problem))
@@ -192,9 +186,7 @@ class StatusPublisher:
 
     def __init__(self, identity: JobIdentity, sources: StatusSources, mailbox: Mailbox) -> None:
         self.applied = (0, 0)
-        """The version of the last desired state from the operator (the job's workers and settings) that the
-        aggregator has applied. It is the operator's leader election term, and a counter that rises with each
-        change."""
+        """The `order` of the last desired state that has been applied."""
         self.settings: LiveSettings | None = None
         self._identity = identity
         self._sources = sources
@@ -204,18 +196,13 @@ class StatusPublisher:
         self._counted = (0, 0, 0)
         self._stream_gaps = StreamGaps()
         self._first: tuple[float, int] | None = None
-        """In a job that runs in simulated time, the real time and the iteration at which training was first
-        seen. They give the rate in iterations per real second."""
+        """In virtual time, the real time and the iteration at which training was first seen."""
         self._remarks = RunWarnings(
             sources.recorder, sources.saver, identity.manifest, identity.grace_periods
         )
 
     def publish(self, round_: AnyRound, now: float, *, at_once: bool = False) -> None:
-        """Hand the job's status to the HTTP server, and update the Prometheus metrics.
-
-        This happens at most once per `_INTERVAL_SECONDS` unless `at_once`. `round_` is the aggregator's
-        training state, and `now` its clock in seconds.
-        """
+        """Hand the status to the HTTP server and update the metrics, at a limited rate unless `at_once`."""
         self._sources.recorder.flush(now)
         if now - self._published_at < _INTERVAL_SECONDS and not at_once:
             return
@@ -230,10 +217,7 @@ class StatusPublisher:
         self._update_metrics(status.for_display())
 
     def publish_silence(self, silence: ShardSilence | None) -> None:
-        """Publish the last status again, adding which shards the aggregator is waiting for.
-
-        This is called in the middle of an update, so no other part of the status is refreshed.
-        """
+        """Publish the last status with the silent shards. In the middle of an update, nothing else is new."""
         if self._published is not None:
             waiting = structs.replace(self._published, shard_silence=silence, rate=0.0, eta_seconds=None)
             self._mailbox.publish(waiting)
@@ -266,10 +250,7 @@ class StatusPublisher:
         self._counted = totals
 
     def status(self, round_: AnyRound, now: float) -> AggregatorStatus:
-        """Return the aggregator's current status: the job's progress, workers, checkpoints and warnings.
-
-        `round_` is the aggregator's training state, and `now` its clock in seconds.
-        """
+        """Return the aggregator's current status."""
         if not isinstance(round_, VirtualRound):
             return self._status(round_, now)
         status = self._status(round_, round_.now)
@@ -416,11 +397,7 @@ def standstill_note(pause_seconds: float) -> str | None:
 
 
 def catching_up_note(members: Mapping[MemberId, MemberView], *, is_gap_lasting: bool = False) -> str | None:
-    """Return a note on the workers that are skipping ahead in a streamed dataset to the batch they need.
-
-    It says how far the one furthest behind has come, and with `is_gap_lasting`, that the gap is not closing.
-    Returns None if no worker is behind.
-    """
+    """Return a note on the workers that are catching up with their stream, or None."""
     behind = {member.rank: view.catching_up for member, view in members.items() if view.catching_up}
     if not behind:
         return None
@@ -436,11 +413,7 @@ def catching_up_note(members: Mapping[MemberId, MemberView], *, is_gap_lasting: 
 def _with_earlier_counts(
     members: tuple[MemberStatus, ...], counters: RunCounters
 ) -> tuple[MemberStatus, ...]:
-    """Return the workers' statuses, with the gradient counts from before this aggregator started.
-
-    Checkpoints keep the accepted, dropped and refused counts per rank. They are added to the first listed
-    worker of each rank.
-    """
+    """Add the gradient counts from before this aggregator started to each rank's first worker."""
     counted = []
     for rank, group in groupby(members, lambda member: member.rank):
         first, *later = group
@@ -459,11 +432,7 @@ def _with_earlier_counts(
 
 
 def _data_epochs(round_: AnyRound) -> float | None:
-    """Return how many epochs the job has trained, or None if the dataset's length is unknown.
-
-    `round_` is the aggregator's training state. The result is rounded down to two decimals, so that a whole
-    number means a finished epoch.
-    """
+    """Return the epochs trained, rounded down so that a whole number means a finished one; or None."""
     if not isinstance(round_, Round) or not round_.batches_per_epoch:
         return None
     return 100 * round_.finished_batches // round_.batches_per_epoch / 100

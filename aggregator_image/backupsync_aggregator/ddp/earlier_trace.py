@@ -19,17 +19,13 @@ class EarlierTrace:
     """The progress and the totals of a DDP job before its aggregator restarted, as read from the trace."""
 
     started: float | None = None
-    """Unix time of the job's first start; None if no earlier aggregator has left a trace (its JSON Lines
-    log)."""
+    """Unix time of the job's first start; None if no earlier aggregator has left a trace."""
     iteration: int = 0
     examples: int = 0
     counters: RunCounters = field(default_factory=RunCounters)
 
     def take(self, line: Line) -> None:
-        """Update a DDP job's progress and totals from a trace line that an earlier aggregator has written.
-
-        Raises TraceError.
-        """
+        """Update the progress and the totals from a trace line. Raises TraceError."""
         self.counters.take(line)
         if isinstance(line, Header):
             self.started = self.started or line.started
@@ -45,10 +41,7 @@ class EarlierTrace:
 
 
 def read_earlier_trace(launch: AggregatorLaunch) -> EarlierTrace:
-    """Return the job's progress and totals from the trace that its earlier aggregators have written.
-
-    It reads as much as is readable: a damaged trace must not keep the aggregator from serving.
-    """
+    """Read as much as is readable: a damaged trace must not keep the aggregator from serving."""
     earlier = EarlierTrace()
     if launch.epoch == 1 or launch.trace_file is None:
         return earlier

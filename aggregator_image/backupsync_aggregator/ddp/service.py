@@ -39,17 +39,13 @@ _PUBLISH_SECONDS: Final = 0.2
 _BURST: Final = 64
 """The most messages from ranks that the event loop handles in a row before it checks its deadlines."""
 _LAST_BURST: Final = 100_000
-"""The most queued messages from ranks that are still read when the job ends, so that their last reports are
-in the trace."""
+"""The most queued messages that are read at the job's end, so that the last reports are traced."""
 
 _log = logging.getLogger(__name__)
 
 
 def serve_ddp_job(launch: AggregatorLaunch, spec: JobSpec) -> int:
-    """Run a DDP job's aggregator until the operator or `backupsync run` ends it; return the exit code.
-
-    Raises BackupSyncError.
-    """
+    """Run a DDP job's aggregator until the backend ends it, and return the exit code."""
     require_open_files(spec.aggregation.total, per_worker=spec.worker.process_count + 2)
     with ExitStack() as opened:
         return DdpService(launch, spec, opened).run()
@@ -115,10 +111,7 @@ class DdpService:
         self._published_at = -math.inf
 
     def run(self) -> int:
-        """Serve the ranks until this aggregator must end, and then the job's final status over HTTP.
-
-        Return the process's exit code.
-        """
+        """Serve the ranks until this aggregator must end, then the final status; return the exit code."""
         self._open_trace()
         self._apply(self._desired)
         self._publish()
@@ -271,10 +264,7 @@ class DdpService:
         write_termination_message(encode_final_status(self._publish(finish)), limit=MAX_BYTES)
 
     def _linger(self, finish: Finish) -> None:
-        """Keep serving the job's final status over HTTP, so that the operator or `backupsync run` sees it.
-
-        Return once that client has read it and stops this process, or is gone.
-        """
+        """Serve the final status until the backend has read it and stops this process, or is gone."""
         self._poller.unregister(self._link.socket)
         ended = self._clock.now()
         while True:

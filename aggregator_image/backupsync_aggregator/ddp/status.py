@@ -57,11 +57,7 @@ class DdpStatus:
                 self._devices[line.rank] = device
 
     def build(self, server: RankServer, desired: Desired, now: float, *, over: bool) -> AggregatorStatus:
-        """Return the DDP job's status, which the operator or `backupsync run` polls from the aggregator.
-
-        It lacks the job's outcome, which the caller adds. `over` says that the job has succeeded or failed,
-        so that its counts are final.
-        """
+        """Return the status without its outcome. If the job is `over`, its counts are final."""
         recorder = self._recorder
         counters = self._recorder.counters
         joined = {(line.rank, line.attempt) for line in self._latest.values()}

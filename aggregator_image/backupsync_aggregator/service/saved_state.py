@@ -42,22 +42,15 @@ class Claim(NamedTuple):
     followed: bool
     """Whether an earlier aggregator had already claimed the checkpoint directory for writing."""
     epoch: int = 0
-    """The number under which this aggregator has claimed the checkpoint directory. It is its attempt number,
-    which rises each time the job's aggregator is replaced; 0 without a directory."""
+    """The claimed epoch; 0 without a directory."""
 
 
 def load_checkpoint(
     launch: AggregatorLaunch, spec: JobSpec, claim: Claim, memory: MemoryReporter, rollback: Rollback | None
 ) -> LoadedCheckpoint | None:
-    """Load the newest checkpoint, or the one that `checkpoint.resumeIteration` has yet to go back to.
+    """Load the newest checkpoint, or that of a due `rollback`; a new branch first copies its source's.
 
-    A new branch first copies its source's checkpoint.
-
-    `claim` holds the checkpoint directory, and `rollback` says whether going back is still due. In a job
-    without shards, `memory` is told the model's tensors, to estimate the memory needed.
-
-    Return None if the job starts from iteration 0. Raises BackupSyncError if that would silently lose
-    progress.
+    Returns None if the job starts from iteration 0. Raises BackupSyncError if that would lose progress.
     """
     path = launch.checkpoint_directory
     must_resume = _must_resume(launch, followed=claim.followed)
@@ -123,22 +116,16 @@ def fixed_settings(launch: AggregatorLaunch, spec: JobSpec, progress: Mapping[st
 
 
 def _must_resume(launch: AggregatorLaunch, *, followed: bool) -> bool:
-    """Whether this aggregator needs a checkpoint, because an earlier one may have made progress.
-
-    The operator or `backupsync run` may have said whether training has started. If not, a restarted
-    aggregator assumes so, unless `followed` says that an earlier aggregator has used this same checkpoint
-    directory. An empty directory then shows that not even checkpoint 0 was written.
-    """
+    """Whether this aggregator needs a checkpoint, because an earlier one may have made progress."""
     if launch.epoch <= 1:
         return False
+    # Unless the backend knows, an earlier claim on an empty directory shows that not even checkpoint 0 was
+    # written.
     return not followed if launch.begun is None else launch.begun
 
 
 def rollback_of(launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> Rollback | None:
-    """Prepare the return to the earlier checkpoint that `checkpoint.resumeIteration` names; None if unset.
-
-    Raises BackupSyncError, for example if `claim` holds no checkpoint directory.
-    """
+    """Prepare the rollback to `checkpoint.resumeIteration`, if that is set. Raises BackupSyncError."""
     iteration = spec.checkpoint.resume_iteration
     if iteration is None:
         return None
@@ -161,22 +148,14 @@ def skipped_warning(loaded: LoadedCheckpoint, at: float) -> Noticed:
 def load_earlier_model(
     iteration: int | None, loaded: LoadedCheckpoint | None, spec: JobSpec, claim: Claim
 ) -> dict[str, torch.Tensor] | None:
-    """Load the state dict of `iteration`, whose evaluation was running when checkpoint `loaded` was written.
-
-    Return None if the checkpoint directory in `claim` has no such state dict, or the job has neither
-    `stopWhen` nor `checkpoint.best`.
-    """
+    """Load the `state_dict` whose evaluation was running at checkpoint `loaded`, if it was kept."""
     if iteration is None or loaded is None or claim.directory is None or not spec.watched:
         return None
     return EvaluatedModelFile(claim.directory).load(iteration, loaded.model_state.schema)
 
 
 def origin_from_progress(progress: dict[str, Any], attempt: int) -> Origin:
-    """Return the iteration and data position at which to start, from a checkpoint's `progress`.
-
-    `progress` is the checkpoint's non-tensor part, and empty for a new job. `attempt` is this aggregator's
-    number, which rises each time the job's aggregator is replaced.
-    """
+    """Return where to start, from a checkpoint's `progress`, which is empty for a new job."""
     return Origin(
         iteration=progress.get("iteration", 0),
         examples=progress.get("examples", 0),
@@ -196,10 +175,7 @@ def origin_from_progress(progress: dict[str, Any], attempt: int) -> Origin:
 
 
 def start_in_trace(launch: AggregatorLaunch) -> float | None:
-    """Return the Unix time of the job's first start from an earlier aggregator's trace; None without one.
-
-    It is needed if that aggregator has written no checkpoint.
-    """
+    """Return the Unix time of the job's first start from an earlier aggregator's trace, if any."""
     header = earlier_header(launch)
     return None if header is None else header.started
 

@@ -139,8 +139,7 @@ class Service:
             evaluations = replace(evaluations, due=True, earlier=None)
         progress["evaluations"] = msgspec.to_builtins(evaluations)
         self._unwritten_best: Best | None = None
-        """The evaluation score of the parameters in the checkpoint that the job resumes from, if they were
-        the best so far but have not been saved as the best model; else None."""
+        """The score of the resumed parameters, if they are the best but were not saved as the best model."""
         self._create_components(launch, spec, claim.directory, progress, memory)
         self._closing = ExitStack()
         try:
@@ -164,10 +163,7 @@ class Service:
         progress: dict[str, Any],
         memory: MemoryReporter,
     ) -> None:
-        """Create the components that need no socket.
-
-        `progress` is the non-tensor part of the checkpoint to resume from, and empty for a new job.
-        """
+        """Create the components that need no socket. `progress` is empty for a new job."""
         self._launch = launch
         self._spec = spec
         self._memory = memory
@@ -217,10 +213,7 @@ class Service:
         )
 
     def _check_resumable(self, directory: Checkpoints | None) -> None:
-        """Raise BackupSyncError if the manifest changes a setting that must stay fixed when resuming.
-
-        `backupsync run --resume` refuses the same changes.
-        """
+        """Refuse a change of a fixed setting, as `backupsync run --resume` does."""
         head = b"" if directory is None else directory.head(BEST, HEAD_BYTES)
         best = BestModelTracker(head=head).written
         start_over = "start over without spec.checkpoint.resumeFrom"
@@ -252,10 +245,7 @@ class Service:
         self._recorder.open(self._header())
 
     def run(self) -> int:
-        """Serve until the job ends, and return the exit code.
-
-        Raises Fenced if a newer aggregator has taken over, and BackupSyncError.
-        """
+        """Serve until the job ends, and return the exit code. Raises Fenced or BackupSyncError."""
         self._loop.publish_status()
         if self._launch.http_file is not None:
             self._http.announce(Path(self._launch.http_file), self._launch.epoch)
@@ -487,10 +477,7 @@ class Service:
         return store
 
     def _create_store(self, initial: ReceivedState) -> Store:
-        """Create a new job's `Store`, which holds and updates the parameters, and write checkpoint 0.
-
-        It starts from the first worker's model, `initial`, and from the weights in `checkpoint.from`, if any.
-        """
+        """Create a new job's store from `initial` and any warm start, and write checkpoint 0."""
         optimizer = self._optimizer.description
         if optimizer is None and self._spec.has_program_optimizer:
             raise Rejected(RefusalCode.MALFORMED, "the worker has not described the program's optimizer")
@@ -519,10 +506,7 @@ class Service:
         return store
 
     def _check_volume(self, store: Store, starting_weights: int = 0) -> None:
-        """Raise CannotWrite if the checkpoint volume is too small for the job's checkpoints and models.
-
-        `starting_weights` is the size in bytes of a file of initial weights that is about to be written.
-        """
+        """Raise CannotWrite if the volume is too small, also for `starting_weights` more bytes."""
         if self._saver.volume is not None:
             self._saver.volume.program_optimizer = store.parameters.program_optimizer
             try:
@@ -582,10 +566,7 @@ class Service:
             self._train(store)
 
     def _roll_back(self, loaded: LoadedCheckpoint) -> Noticed | None:
-        """Go back to the checkpoint that `checkpoint.resumeIteration` names, unless that was done before.
-
-        The files of later iterations are abandoned. Return a warning for the user, if there is one. Raises
-        CannotWrite.
+        """Do the rollback if it is due, and return any warning. Raises CannotWrite.
 
         This comes after all checks, so that a refused job changes nothing.
         """
@@ -687,10 +668,7 @@ class Service:
         }
 
     def _current_batches(self) -> int | None:
-        """Return the current number of mini-batches per epoch; None if it is unknown.
-
-        It differs from the checkpoint's after a resume with another dataset or batch size.
-        """
+        """Return the mini-batches per epoch, if known. A resume may have changed them."""
         if not isinstance(self._round, Round):
             return self._batches_per_epoch
         if self._round.batching.streamed:
@@ -698,10 +676,7 @@ class Service:
         return self._round.batches_per_epoch or self._batches_per_epoch
 
     def _saved_batching(self) -> dict[str, Any]:
-        """Return the checkpoint's entries that say which examples its mini-batch indices stand for.
-
-        There are none in a replay.
-        """
+        """Return the checkpoint's entries that say which examples its tickets stand for."""
         if not isinstance(self._round, Round):
             return {}
         return {
@@ -711,10 +686,7 @@ class Service:
         }
 
     def _saved_evaluations(self) -> dict[str, Any]:
-        """Return the checkpoint's entries with which a resumed job finishes its evaluations.
-
-        There are none in a replay.
-        """
+        """Return the checkpoint's entries with which a resumed job finishes its evaluations."""
         if not isinstance(self._round, Round):
             return {}
         return {
