@@ -1,15 +1,13 @@
 """The planner: it compares the replicas that a job should have with those that exist, and returns a plan.
 
-A replica is one process or pod: the aggregator, a shard or a worker. Both backends, the operator and
-`backupsync run`, repeat the same loop. They observe the replicas, call `plan`, store the plan's status, and
-then execute its actions, such as starting or stopping a replica. The status is all that the planner
-remembers, so a backend that restarts continues where the last one stopped.
+Both backends repeat the same loop. They observe the replicas, call `plan`, store the plan's status, and then
+execute its actions. The status is all that the planner remembers, so a backend that restarts continues where
+the last one stopped.
 
-`plan` is a pure function. Its steps write to one `PlanBuilder`, called `draft`, in three stages:
+`plan` is a pure function. Its steps write to one `PlanBuilder` in three stages:
 
 1. Record what was observed, such as the aggregator's progress and which replicas have started.
-2. Decide whether the job ends, is suspended or trains. For a job that trains, handle failures, scaling,
-   termination notices and stragglers, and derive the actions. `job_kinds.py` lists these steps in order.
+2. Decide whether the job ends, is suspended or trains, by the steps that `job_kinds.py` lists.
 3. Report the result in the conditions, and account for the job's time.
 
 No step remembers an action. It records in the status which replicas should exist, and every plan derives the
@@ -43,8 +41,7 @@ from backupsync.status_fields import TrainingMetrics, WorkerMetrics, values_of
 from backupsync.timestamps import shift_back
 
 MANAGER = "backupsync.dev/operator"
-"""The value of `runPolicy.managedBy` which says that BackupSync itself runs the job, and not another
-controller."""
+"""The value of `runPolicy.managedBy` with which BackupSync itself runs the job."""
 
 
 def plan(job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) -> Plan:
@@ -99,10 +96,7 @@ def is_idle(status: JobStatus, observed: Observed) -> bool:
 
 
 def must_persist(old: JobStatus, new: JobStatus) -> bool:
-    """Whether the status `new` must be persisted before the plan's actions run.
-
-    That is so if it differs from `old` in more than timers and metrics.
-    """
+    """Whether `new` differs from `old` in more than timers and metrics, and so must be stored first."""
 
     def without_volatile(status: JobStatus) -> JobStatus:
         return structs.replace(
@@ -128,10 +122,7 @@ def must_persist(old: JobStatus, new: JobStatus) -> bool:
 
 
 def correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
-    """Return `status` with its timestamps shifted back, if `now` is earlier than its last plan.
-
-    That happens if the clock was set back, or if a new operator runs on a node whose clock is behind.
-    """
+    """Shift the timestamps back if the clock is behind the last plan's, as a new operator's may be."""
     if status.observed_at is None or status.observed_at <= now:
         return status
     return structs.replace(shift_back(status, status.observed_at - now), observed_at=now)
@@ -146,12 +137,9 @@ def _ignore(draft: PlanBuilder) -> Plan:
 
 
 def _record_active_time(draft: PlanBuilder) -> None:
-    """Add the time since the last plan to the job's active time, which `activeDeadlineSeconds` limits.
-
-    It counts only if a replica other than a shard is running, because a job whose replicas went down together
-    with the operator or the local runner has not trained meanwhile.
-    """
+    """Add the time since the last plan to the active time, which `activeDeadlineSeconds` limits."""
     status = draft.status
+    # A job whose replicas went down together with its backend has not trained meanwhile.
     any_running = any(r.phase != "Exited" and r.id.role != "shard" for r in draft.observed.replicas)
     if status.observed_at is not None and any_running and status.active:
         draft.update(active_seconds=status.active_seconds + max(0.0, draft.now - status.observed_at))
@@ -173,10 +161,7 @@ def _record_aggregator_status(draft: PlanBuilder) -> None:
 
 
 def _record_last_progress(draft: PlanBuilder) -> None:
-    """Store the training metrics from the last answer of an aggregator that no longer responds.
-
-    They may be newer than the stored ones, because progress alone triggers no reconcile.
-    """
+    """Store the metrics of a silent aggregator's last answer, since progress alone triggers no reconcile."""
     answer = draft.observed.last_answer
     stored = draft.status.progress
     if answer is None or stored is None or answer.epoch != stored.epoch:
@@ -186,10 +171,7 @@ def _record_last_progress(draft: PlanBuilder) -> None:
 
 
 def _record_seen_replicas(draft: PlanBuilder) -> None:
-    """Record which replicas have existed, and which workers and shards have connected to the aggregator.
-
-    A later reconcile can then tell a replica that has disappeared from one that is yet to start.
-    """
+    """Record which replicas have existed or joined, to tell one that has disappeared from a new one."""
     joined = _joined_workers(draft)
     seen = {*draft.replicas, *joined}  # running now, or listed in the aggregator's last status
     members = tuple(
@@ -224,11 +206,7 @@ def _joined_workers(draft: PlanBuilder) -> dict[ReplicaId, int]:
 
 
 def _status_to_store(draft: PlanBuilder, agg: AggregatorStatus) -> AggregatorStatus:
-    """Return the part of the aggregator's status `agg` to keep in the job's status.
-
-    On a cluster it must fit in one API object, so `strip_metrics` removes the warnings and some worker
-    metrics. The stored list of workers fills in while `agg` temporarily lacks one.
-    """
+    """Return what the job's status keeps of `agg`. On a cluster, that must fit in one API object."""
     if not draft.observed.uses_pods:
         return agg
     old = draft.status.progress
@@ -238,11 +216,7 @@ def _status_to_store(draft: PlanBuilder, agg: AggregatorStatus) -> AggregatorSta
 
 
 def strip_metrics(answer: AggregatorStatus) -> AggregatorStatus:
-    """Return a copy of the aggregator's status that is small enough to store in the job's resource.
-
-    It lacks the fields `refusals`, `remarks` (the warnings) and `supervisors`, and the worker metrics that
-    the job's `status` does not show.
-    """
+    """Remove the warnings and the metrics that `status` does not show, so that the rest fits in it."""
     members = (
         MemberStatus(**values_of(WorkerMetrics, m), attempt=m.attempt, start=m.start, state=m.state, phase="")
         for m in answer.members

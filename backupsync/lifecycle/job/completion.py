@@ -15,8 +15,7 @@ from backupsync.lifecycle.types import Delete, Replica
 from backupsync.lifecycle.types.actions import DRAIN_SECONDS
 
 POD_DRAIN_SECONDS = 60.0
-"""How long the pods of a finished job have to exit on their own before they are deleted. They get longer than
-local processes, because deleting a pod deletes its log."""
+"""Pods get longer than local processes to exit on their own, because deleting one deletes its log."""
 LONGEST_SAVE_SECONDS: Final = 3600.0
 """How long a stop waits beyond `suspendGraceSeconds` for a checkpoint that is still being written. Storage
 that needs longer has probably hung, and the job must not hold its machines for ever."""
@@ -104,10 +103,9 @@ def delete_lost_pods(draft: PlanBuilder) -> None:
 def drain(
     draft: PlanBuilder, *, since: float, dismissed: bool, reason: str, timeout: float = DRAIN_SECONDS
 ) -> None:
-    """Stop the workers of a finished or suspended job, then its aggregator, and then its shards.
+    """Stop the workers, then the aggregator, and then the shards.
 
-    If the workers have been told to exit (`dismissed`), they have `timeout` seconds from the Unix time
-    `since` to do so on their own. `reason` goes into the plan's explanation.
+    If the workers were `dismissed`, they have `timeout` seconds from `since` to exit on their own.
     """
     _drain_shards(draft, reason, since + timeout)
     workers = draft.running_replicas("worker")
@@ -132,10 +130,7 @@ def drain(
 
 
 def awaits_checkpoint(draft: PlanBuilder, since: float) -> bool:
-    """Whether to keep waiting for an aggregator that was asked to stop at the Unix time `since`.
-
-    It has `suspendGraceSeconds`, and more for as long as it reports that it is saving.
-    """
+    """Whether an aggregator that was asked to stop at `since` is within its grace period, or still saving."""
     until = since + draft.spec.run_policy.suspend_grace_seconds
     if draft.wait_until(until):
         return True
@@ -151,11 +146,7 @@ def awaits_checkpoint(draft: PlanBuilder, since: float) -> bool:
 
 
 def _drain_shards(draft: PlanBuilder, reason: str, until: float) -> None:
-    """Stop an ending job's shards once the aggregator, which reads its last checkpoint from them, is gone.
-
-    In a finished job on a cluster, shards that it has told to exit have until the Unix time `until` to do so
-    on their own. A lost shard is stopped at once.
-    """
+    """Stop the shards once the aggregator, which reads its last checkpoint from them, is gone."""
     aggregator = draft.replicas.get(draft.aggregator_id)
     is_lost = aggregator is not None and aggregator.node_lost and draft.aggregator is None
     aggregator_runs = draft.is_running(draft.aggregator_id) and not is_lost
@@ -195,11 +186,7 @@ def remove_exited(draft: PlanBuilder, reason: str) -> None:
 
 
 def remove_sidecar_pods(draft: PlanBuilder, reason: str) -> None:
-    """End the job's pods whose main container has exited, but whose sidecars are still running.
-
-    They are deleted, except that a failed pod on a ready node is stopped and kept for its log. `reason` goes
-    into the plan's explanation.
-    """
+    """End the job's pods whose main container has exited, but whose sidecars are still running."""
     for replica in draft.observed.replicas:
         if replica.phase == "Exited" and replica.lingers:
             draft.stop_sidecars(replica, reason)

@@ -32,26 +32,20 @@ _REJECTED: Final = (reasons.TEMPLATE_REFUSED, reasons.CLAIM_DIFFERS)
 """Reasons for Accepted=False, which last until the user edits the manifest or removes the conflict."""
 _FIX_BEFORE_START: Final = "correct the manifest and apply it again"
 _FIX_AFTER_START: Final = "set spec.runPolicy.suspend to true, correct the template, then set it to false"
-"""The advice for a user whose pod template is rejected after the job has started. The job must be suspended
-first, because the API server refuses edits to the templates of a running job."""
+"""The API server refuses edits to the templates of a running job."""
 _UNREACHABLE = (
     "its last reported readiness probe passed, so either its node is down, or the operator cannot reach it "
     "and training continues; check the node, the network and the NetworkPolicies"
 )
 _BACKOFF_NOTE = f"each restart waits longer than the last, and the crash count resets after {RESET_RULE}"
 _CRASHES_IN_A_LOOP: Final = 2
-"""The number of crashes, without a reset of the crash count in between, from which a replica is reported as
-being in a crash loop."""
+"""The crashes since the last reset from which a replica is reported as being in a crash loop."""
 _PERSISTENT_REASONS = (reasons.CHECKPOINT_FAILED, reasons.SHRUNK)
-"""The long-lived reasons in the aggregator's status that are copied to the condition Ready. Copying a
-short-lived one, such as that of an evaluation, would cause an API write each time it comes and goes."""
+"""The aggregator's reasons that Ready shows. A short-lived one would cause an API write at each change."""
 
 
 def set_accepted(draft: PlanBuilder) -> None:
-    """Set the job's condition Accepted, which is False if the API server refuses to create its objects.
-
-    It also warns of settings that have no effect, and of checkpoints that will be lost.
-    """
+    """Set the condition Accepted, which also warns of ineffective settings and of doomed checkpoints."""
     rejections = _permanent_rejections(draft)
     accepted = draft.find_condition("Accepted")
     if rejections and not draft.finished:
@@ -100,10 +94,7 @@ def _reject(draft: PlanBuilder, rejections: list[Rejection]) -> None:
 
 
 def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) -> None:
-    """Warn that the job is losing its checkpoint storage, so that training could not resume.
-
-    The warning goes into the condition Accepted, whose previous value is `accepted`, and into one event.
-    """
+    """Warn that the job is losing its checkpoint storage. `accepted` is the condition's previous value."""
     message = (
         f"{draft.observed.checkpoint_loss_cause}. Training cannot resume if the "
         f"{draft.kind.checkpoint_owner} stops; run `{draft.get_model_command}` before then to save the model"
@@ -114,10 +105,6 @@ def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) ->
 
 
 def _describe_rejection(rejection: Rejection) -> str:
-    """Return the message that says why one of the job's Kubernetes objects could not be created.
-
-    The API server's message is prefixed with what it rejected; the operator's own is returned as it is.
-    """
     if rejection.is_from_operator:
         return rejection.message
     subject = (
@@ -127,10 +114,7 @@ def _describe_rejection(rejection: Rejection) -> str:
 
 
 def refresh_conditions(draft: PlanBuilder) -> None:
-    """Update the job's conditions from its status, once a reconcile has decided on its other changes.
-
-    Succeeded and Failed are only initialized here. The step that finishes the job sets them to True.
-    """
+    """Update the conditions at the end of a plan. The step that finishes a job sets Succeeded or Failed."""
     set_accepted(draft)
     if draft.status.scripts is None and (
         ready := _update_readiness(draft)
@@ -180,16 +164,12 @@ def _why_inactive(draft: PlanBuilder) -> tuple[reasons.Reason, str]:
 
 
 def _list_and_describe_pending(draft: PlanBuilder) -> tuple[list[PendingPod], str]:
-    """Return the job's pods that have not started, and a text about them for the condition Ready."""
     pending = list_pending(draft) if draft.observed.uses_pods else []
     return pending, join_clauses(describe_pending(pending), describe_sidecars(draft))
 
 
 def readiness_with_aggregator(draft: PlanBuilder) -> ConditionValue | None:
-    """Return the value of the condition Ready for a job that trains through its aggregator.
-
-    None means that the condition keeps its last value.
-    """
+    """Return the condition Ready of a job with a parameter server, or None to keep its last value."""
     pending, pending_text = _list_and_describe_pending(draft)
     agg = draft.aggregator
     if stopped_responding(draft):
@@ -216,10 +196,7 @@ def _not_responding(draft: PlanBuilder) -> ConditionValue:
 
 
 def readiness_with_ddp(draft: PlanBuilder) -> ConditionValue | None:
-    """Return the value of the condition Ready for a DDP job, or None to keep its last value.
-
-    A DDP job needs all of its workers, but not the aggregator.
-    """
+    """Return the value of the condition Ready for a DDP job, or None to keep its last value."""
     pending, pending_text = _list_and_describe_pending(draft)
     total = draft.spec.aggregation.total
     agg = draft.aggregator
@@ -250,11 +227,7 @@ def readiness_with_ddp(draft: PlanBuilder) -> ConditionValue | None:
 def _assess_training_readiness(
     draft: PlanBuilder, agg: AggregatorStatus, pending: list[PendingPod], pending_text: str
 ) -> ConditionValue | None:
-    """Return the value of the condition Ready for a job whose aggregator responds with the status `agg`.
-
-    `pending` are the job's pods that have not started, and `pending_text` describes them for the message.
-    None means that the condition keeps its last value.
-    """
+    """Return the condition Ready of a job whose aggregator responds, or None to keep its last value."""
     needed = agg.required if agg.live_workers >= agg.required > 0 else draft.quorum
     workers = f"{format_count(agg.live_workers, 'live worker')}; an iteration needs {needed}"
     if agg.reason == reasons.REDISTRIBUTED or awaits_data_shard(draft):
@@ -303,7 +276,6 @@ def _describe_crashes(draft: PlanBuilder, who: str, history: RankHistory) -> str
 
 
 def _describe_crash_loops(draft: PlanBuilder) -> str:
-    """Describe the shards and workers that crash repeatedly."""
     ranks = {member.rank for member in draft.status.members}
     shards = (("shard", draft.history(shard.index, "shard")) for shard in draft.current_shards)
     workers = (("worker", history) for history in draft.status.ranks if history.rank in ranks)
@@ -320,11 +292,7 @@ def _describe_crash_loops(draft: PlanBuilder) -> str:
 
 
 def _crash_looping(draft: PlanBuilder) -> ConditionValue:
-    """Return the status, reason and message of the condition CrashLooping.
-
-    Unlike Ready, it stays the same from one restart to the next until the crash count is reset, so alerts can
-    use it.
-    """
+    """Return the condition CrashLooping. Unlike Ready, it lasts through restarts, so alerts can use it."""
     if not draft.status.active:
         return "False", *_why_inactive(draft)
     history = draft.status.aggregator.history
@@ -340,10 +308,7 @@ def _crash_looping(draft: PlanBuilder) -> ConditionValue:
 
 
 def _set_straggler_conditions(draft: PlanBuilder) -> None:
-    """Set the conditions StragglersPresent and MetricsAvailable while straggler detection is not running.
-
-    In an active job, conditions that already exist are left as they are.
-    """
+    """Set StragglersPresent and MetricsAvailable while straggler detection is not running."""
     is_active = draft.status.active
     why = (reasons.NOT_JUDGED, "straggler detection has not run yet") if is_active else _why_inactive(draft)
     if not is_active or draft.find_condition("StragglersPresent") is None:
@@ -353,7 +318,6 @@ def _set_straggler_conditions(draft: PlanBuilder) -> None:
 
 
 def _root_cause(pending: list[PendingPod], otherwise: reasons.Reason) -> reasons.Reason:
-    """Return the reason of the first pending pod that has one, or else the reason `otherwise`."""
     return next((pod.reason for pod in pending if pod.reason), otherwise)
 
 
@@ -390,11 +354,7 @@ def _describe_resumption(draft: PlanBuilder) -> str:
 
 
 def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
-    """Emit each of the aggregator's warnings and evaluation failures once, as an event.
-
-    Warnings are left out once the aggregator has finished, as its final message includes them. This also sets
-    the condition WellSplit, if the aggregator has assessed the choice of N and b.
-    """
+    """Emit each of the aggregator's warnings and evaluation failures once, and set WellSplit."""
     _report_evaluation(draft, agg.evaluation_problem)
     if agg.choice is not None:
         _set_well_split(draft, agg.choice)
@@ -408,11 +368,7 @@ def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
 
 
 def _set_well_split(draft: PlanBuilder, choice: SplitChoice) -> None:
-    """Set the condition WellSplit from the aggregator's `choice` of N and b.
-
-    It says whether the job's pods are divided well into N workers and b backup workers. An event is emitted
-    when the aggregator finds a better division.
-    """
+    """Set the condition WellSplit, and emit an event when the aggregator finds a better N and b."""
     value: ConditionStatus = "False"
     if choice.reason == reasons.SPLIT_KEPT:
         value = "True"
@@ -424,10 +380,7 @@ def _set_well_split(draft: PlanBuilder, choice: SplitChoice) -> None:
 
 
 def _report_evaluation(draft: PlanBuilder, problem: str) -> None:
-    """Emit an event for a failed evaluation of the model, unless it repeats the previous error.
-
-    `problem` is the error, and is empty if the latest evaluation has succeeded.
-    """
+    """Emit an event for a failed evaluation, unless it repeats the previous error."""
     if problem == draft.status.evaluation_problem:
         return
     draft.update(evaluation_problem=problem)

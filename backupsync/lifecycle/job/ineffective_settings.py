@@ -12,10 +12,7 @@ from backupsync.stragglers.detection import max_gap
 
 
 def ineffective_settings(draft: PlanBuilder) -> Iterator[str]:
-    """Yield a message for each setting in the job's spec that cannot take effect.
-
-    The messages contain no measurements, because each new text causes an event.
-    """
+    """Yield a message for each such setting. It has no measurements, as each new text causes an event."""
     if not draft.status.active:
         return
     mode = draft.spec.stragglers.mode
@@ -65,11 +62,7 @@ def _obstacles_to_remediation(draft: PlanBuilder) -> Iterator[str]:
 
 
 def _misses_too_many_windows(draft: PlanBuilder) -> bool:
-    """Whether the operator queries Prometheus too rarely for the rule Threshold to find a straggler.
-
-    That rule counts the consecutive metrics windows in which a worker is slow. If too many windows pass
-    between two queries, each query resets the count.
-    """
+    """Whether so many windows pass between two queries that the rule Threshold always resets its count."""
     settings = draft.spec.stragglers
     samples = draft.observed.samples
     if samples is None or not samples.window_seconds or settings.patience.with_slack == 1:

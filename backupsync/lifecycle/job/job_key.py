@@ -37,23 +37,16 @@ def _is_locked_out(draft: PlanBuilder) -> bool:
 
 
 def membership_is_frozen(draft: PlanBuilder) -> bool:
-    """Whether the aggregator rejects the operator's authentication key, so no worker or shard can be added.
-
-    This is false if that aggregator is about to be replaced, because its successor gets the list of replicas
-    at its launch.
-    """
+    """Whether the aggregator rejects the operator's key, and so cannot learn of new workers or shards."""
     replica = draft.replicas.get(draft.aggregator_id)
+    # The successor of an aggregator gets the list of replicas at its launch.
     if not _is_locked_out(draft) or replica is None or replica.phase == "Exited":
         return False
     return draft.aggregator is None or draft.aggregator.reason != SHARD_LOST
 
 
 def start_assigned_replicas(draft: PlanBuilder) -> None:
-    """While the aggregator rejects the operator's key, start the workers and shards that it already knows.
-
-    These were allocated before it began to reject that authentication key. While it accepts the key, this
-    does nothing, as the usual steps of a reconcile start them.
-    """
+    """While the aggregator rejects the operator's key, start the workers and shards that it knows."""
     if not membership_is_frozen(draft):
         return
     shards = [shard.id for shard in draft.current_shards if not shard.seen]
@@ -64,11 +57,7 @@ def start_assigned_replicas(draft: PlanBuilder) -> None:
 
 
 def restart_with_new_key(draft: PlanBuilder) -> bool:
-    """Restart a job whose pods hold another authentication key than the operator's, if it can resume.
-
-    Return True if no replica may start in this plan, because the old pods are still stopping or the job has
-    failed.
-    """
+    """Restart a job whose pods hold another key, if it can resume. Return whether no replica may start."""
     if not draft.observed.key_id:
         return False
     restarting = draft.status.key.restarts_from is not None
@@ -88,11 +77,7 @@ def restart_with_new_key(draft: PlanBuilder) -> bool:
 
 
 def _take_operator_key(draft: PlanBuilder) -> None:
-    """Record that the job's next pods use the operator's current authentication key.
-
-    If the job had another key, those pods get a new Secret, because the operator can neither read nor change
-    an existing one.
-    """
+    """Give the next pods the operator's key, in a new Secret, as it can neither read nor change the old."""
     key = draft.status.key
     if key.id == draft.observed.key_id and not key.refused:
         draft.update(key=structs.replace(key, restarts_from=None))
@@ -103,10 +88,7 @@ def _take_operator_key(draft: PlanBuilder) -> None:
 
 
 def _start_again(draft: PlanBuilder) -> None:
-    """Allocate new replicas for a job whose pods were stopped to change its authentication key.
-
-    No failure is counted. They are only recorded in the status here, and later steps start them as usual.
-    """
+    """Allocate new replicas after a change of key. No failure is counted."""
     if draft.status.key.restarts_from == 0 and not can_restart(draft):
         draft.update(progress=None)  # its first iterations completed while it was being stopped
     _take_operator_key(draft)
@@ -117,11 +99,7 @@ def _start_again(draft: PlanBuilder) -> None:
 
 
 def _stop_in_order(draft: PlanBuilder, reason: str) -> None:
-    """Stop the job's pods in stages, each once those of the previous stage have exited.
-
-    The pods that save the training state get SIGTERM first, because they need the others while they save. The
-    aggregator follows, and then the workers and shards. `reason` is the text that explains each stop.
-    """
+    """Stop the pods in stages. Those that save go first, because they need the others meanwhile."""
     stages: tuple[tuple[Role, ...], ...] = (
         (draft.kind.checkpoint_owner,),
         ("aggregator",),
@@ -136,10 +114,7 @@ def _stop_in_order(draft: PlanBuilder, reason: str) -> None:
 
 
 def _why_no_restart(draft: PlanBuilder) -> str:
-    """Return why the job is not restarted with a new authentication key, or an empty string.
-
-    A restart is ruled out if it could lose the job's progress, or would not help.
-    """
+    """Return why a restart with a new key could lose the job's progress or would not help, if so."""
     if _was_secret_renewed(draft):
         return "its new pods would get the same Secret"
     if not draft.kind.needs_aggregator:
@@ -155,10 +130,7 @@ def _why_no_restart(draft: PlanBuilder) -> str:
 
 
 def _was_secret_renewed(draft: PlanBuilder) -> bool:
-    """Whether the job has already been given a new Secret for the operator's current authentication key.
-
-    It gets only one, so that the aggregator's responses cannot make it restart again and again.
-    """
+    """Whether the job has had its one new Secret for this key, so that it cannot restart again and again."""
     return draft.status.key.renewed and not _operator_key_changed(draft)
 
 
@@ -182,11 +154,7 @@ def _why_checkpoint_is_unsure(draft: PlanBuilder, agg: AggregatorStatus) -> str:
 
 
 def handle_lockout(draft: PlanBuilder) -> None:
-    """Update the condition KeyMismatch, which says the aggregator rejects the operator's authentication key.
-
-    Such an aggregator cannot be asked to suspend, so a job that is being suspended has its replicas stopped
-    here.
-    """
+    """Update the condition KeyMismatch, and stop a job whose aggregator cannot be asked to suspend."""
     restarting = draft.status.key.restarts_from is not None
     if not draft.status.active:
         draft.remove_condition(_CONDITION)

@@ -15,10 +15,7 @@ from backupsync.lifecycle.types.time_account import Activity, TimeAccount
 
 
 def record_time(draft: PlanBuilder) -> None:
-    """Add the time since the last reconcile to the job's totals for training and restarts.
-
-    Also record whether the job is now training or restarting, which decides where the next interval is added.
-    """
+    """Add the time since the last reconcile to the totals, and record what the job is doing now."""
     account = _record_resume(draft, draft.status.time.with_reported(draft.status.progress))
     activity = _activity(draft)
     agg = draft.aggregator
@@ -46,11 +43,10 @@ def record_time(draft: PlanBuilder) -> None:
 
 
 def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
-    """Return the job's time totals, with the training time that a new aggregator must repeat added.
+    """Add the training time that a new aggregator must repeat, and report where it continues.
 
-    That is the time since the checkpoint from which it resumes. Events name its parameter groups, and the
-    iteration from which training continues. Nothing is counted if the user has asked to go back, or in a DDP
-    job, whose aggregator cannot see from which step the script has resumed.
+    Nothing is counted if the user has asked to go back, or in a DDP job, whose aggregator cannot see from
+    which step the script has resumed.
     """
     agg = draft.last_aggregator_status
     latest = agg or draft.status.progress
@@ -91,10 +87,7 @@ def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
 
 
 def _with_standstill(account: TimeAccount, seconds: float) -> TimeAccount:
-    """Return the time totals with `seconds` moved from training to restarts.
-
-    These are the seconds before a DDP job's restart in which its ranks had already hung or failed.
-    """
+    """Move the `seconds` for which a DDP job had already hung or failed from training to restarts."""
     seconds = min(max(0.0, seconds), account.running_seconds)
     return structs.replace(
         account,
@@ -106,11 +99,7 @@ def _with_standstill(account: TimeAccount, seconds: float) -> TimeAccount:
 def _with_missed_change(
     account: TimeAccount, activity: Activity, iteration: int, rate: float, now: float
 ) -> TimeAccount:
-    """Return a job's totals of training and restart time, corrected for a period without an operator.
-
-    If a restart began or ended in that period, its time is estimated from the iterations that were completed
-    meanwhile. `activity`, `iteration` and `rate` (iterations per second) describe the job now.
-    """
+    """Estimate from the completed iterations when a restart began or ended while no operator watched."""
     rate = max(rate, account.rate)
     if rate <= 0 or {account.activity, activity} != {"Training", "Restarting"}:
         return account
@@ -131,10 +120,7 @@ def _activity(draft: PlanBuilder) -> Activity:
 
 
 def _is_uncounted(draft: PlanBuilder) -> bool:
-    """Whether the job's time counts neither as training nor as a restart.
-
-    That is so while the job is suspended or waits for a ResourceQuota, and once training is over.
-    """
+    """Whether the job's time counts neither as training nor as a restart."""
     status = draft.status
     if not status.active or status.halting_since is not None or status.quota_wait is not None:
         return True
@@ -157,15 +143,11 @@ def _stands_still(draft: PlanBuilder) -> bool:
 
 
 def _runs_without_response(draft: PlanBuilder) -> bool:
-    """Whether the aggregator is running and has answered status polls before, but does not do so now."""
     return draft.aggregator is None and draft.has_responded and draft.is_running(draft.aggregator_id)
 
 
 def _has_gradients(draft: PlanBuilder) -> bool:
-    """Whether as many of the current workers as an iteration needs have each sent a gradient.
-
-    Time counts as training only from then on, because a worker's first step includes one-off setup.
-    """
+    """Whether a quorum of workers have sent a gradient. A worker's first step includes one-off setup."""
     agg = draft.aggregator
     if agg is None:
         return False

@@ -31,23 +31,19 @@ from backupsync.lifecycle.types.quota_order import (
 from backupsync.rejections import summarize_quota_refusal
 
 QUOTA_LAG_SECONDS: Final = 10.0
-"""How long a job keeps trying to fit its pods into a ResourceQuota after a pod in the namespace has ended.
-The API server updates the used quota with a delay, and the pods of a job end one after the other."""
+"""How long a try lasts after a pod in the namespace has ended. The API server releases quota late, and the
+pods of a job end one after the other.
+"""
 SHORTEST_TRY_SECONDS: Final = 1.0
-"""The least time for which a job that does not fit a ResourceQuota keeps the pods that it could create. Jobs
-that were created together get this long to notice each other, so that the oldest keeps its pods."""
+"""Jobs that were created together get this long to notice each other, so that the oldest keeps its pods."""
 RECHECK_SECONDS: Final = 5.0
-"""How often a job that waits for a ResourceQuota checks whether another job may still use the quota first.
-That precedence can expire with time alone, whereas any other change triggers a reconcile by itself."""
+"""How often a waiting job checks who comes first, since that can change with time alone."""
 _QUOTA_FIELDS: Final = ("resources", "priorityClassName", "runtimeClassName", "activeDeadlineSeconds")
 """The fields of a pod, besides its containers' resources, that decide what it uses of which quota."""
 
 
 def wait_for_quota(draft: PlanBuilder) -> None:
-    """Make a job that has never trained wait without pods while it does not fit a ResourceQuota.
-
-    Each call begins, continues or ends that wait, during which the job retries creating its pods.
-    """
+    """Make a job that has never trained wait without pods while it does not fit a ResourceQuota."""
     wait = draft.status.quota_wait
     may_wait = draft.observed.uses_pods and draft.status.phase == "Pending" and not draft.status.begun
     if (wait is None and not may_wait) or awaits_old_pods(draft.status):
@@ -71,11 +67,7 @@ def _has_enough_workers(draft: PlanBuilder) -> bool:
 
 
 def _has_enough_pods(draft: PlanBuilder) -> bool:
-    """Whether all pods that the job needs to begin training have been created.
-
-    Shards do not count while they wait for the workers to get nodes, and default shards never do. A DDP job
-    needs only its workers.
-    """
+    """Whether all pods that the job needs to begin training have been created."""
     others = [id_ for id_ in draft.needed() if id_.role != "worker" and draft.kind.needs_aggregator]
     if shards_await_workers(draft) or has_default_shards(draft.job):
         others = [id_ for id_ in others if id_.role != "shard"]
@@ -99,18 +91,13 @@ def _resources(template: dict[str, Any] | None) -> list[Any]:
 
 
 def _refreshed(draft: PlanBuilder, wait: QuotaWait) -> QuotaWait:
-    """Return the job's state of waiting for a ResourceQuota, brought up to date.
-
-    If the job's size or resources were edited, its failed tries to fit no longer delay the next one. A start
-    time in the future, after the clock was set back, becomes the present.
-    """
+    """Forget the failed tries if the job's demand was edited, and correct for a clock that was set back."""
     if (demand := _demand(draft)) != wait.demand:
         wait = structs.replace(wait, demand=demand, failed_tries=0, freed_at=None)
     return structs.replace(wait, since=min(wait.since, draft.now))
 
 
 def _replicas_using_quota(draft: PlanBuilder) -> list[Replica]:
-    """Return the replicas whose pods count against a quota."""
     return [replica for replica in draft.observed.replicas if replica.phase != "Exited"]
 
 
@@ -126,11 +113,7 @@ def _job_ahead(draft: PlanBuilder, wait: QuotaWait) -> NamespaceJob | None:
 
 
 def _refusal(draft: PlanBuilder) -> str:
-    """Return the API server's message if a ResourceQuota has refused a pod that the job still lacks.
-
-    The result is empty if there is no such refusal, or if another rejection means that waiting would not
-    help.
-    """
+    """Return a ResourceQuota's refusal of a missing pod, unless waiting would not help anyway."""
     rejections = draft.observed.rejections
     if any(rejection.is_permanent for rejection in rejections):
         return ""
@@ -145,11 +128,7 @@ def _refusal(draft: PlanBuilder) -> str:
 
 
 def _begin_waiting(draft: PlanBuilder) -> None:
-    """Make a new job begin to wait for a ResourceQuota, if it has to.
-
-    It has to if the quota has refused one of its pods, or if it has no pods yet and another waiting job, such
-    as an older one, may use the quota first.
-    """
+    """Begin to wait if the quota has refused a pod, or if the job has none and another comes first."""
     if refusal := _refusal(draft):
         _continue_try(draft, QuotaWait(refusal=refusal, demand=_demand(draft), since=draft.now, trying=True))
         return
@@ -164,11 +143,7 @@ def _begin_waiting(draft: PlanBuilder) -> None:
 
 
 def _continue_try(draft: PlanBuilder, wait: QuotaWait) -> None:
-    """Continue a job's try to fit all of its pods into a ResourceQuota, or end it.
-
-    The job keeps the pods that it has while the missing ones may be about to fit. After that, it deletes them
-    and waits for its next try.
-    """
+    """Keep the job's pods while the missing ones may be about to fit, and then give them back."""
     namespace = draft.observed.namespace
     refusal = _refusal(draft)
     wait = structs.replace(wait, refusal=refusal or wait.refusal)
@@ -209,11 +184,7 @@ def _await_turn(draft: PlanBuilder, wait: QuotaWait) -> None:
 
 
 def _give_pods_back(draft: PlanBuilder) -> None:
-    """Stop all replicas of a job that does not fit its ResourceQuota, to free the quota for other jobs.
-
-    The status first lists new replicas in their place, to be started later, so that no exit counts as a
-    failure.
-    """
+    """Stop all replicas. The status first lists their successors, so that no exit counts as a failure."""
     if not draft.replicas.keys().isdisjoint(draft.intended()):
         _allocate_successors(draft)
     for replica in _replicas_using_quota(draft):

@@ -25,21 +25,18 @@ from backupsync.runtime.termination_message import out_of_memory_line
 _EVENT_DELAY_SECONDS: Final = 3.0
 """How long a job must have waited for its scripts to exit after training before an event says so."""
 _LATE_ITERATIONS: Final = 2.0
-"""The extra time, in iterations, that a worker gets to leave its training loop once training is complete. It
-lets a backup worker finish a step of normal length."""
+"""The extra time, in iterations, for a backup worker to finish its step and leave the training loop."""
 _FAILED_AFTER_LOOP: Final = "the script failed after its training loop on"
 _NOT_AWAITED: Final = "the job does not wait for this worker's code after the training loop"
 _RESULTS_KEPT: Final = "training is complete, and the model and the checkpoint are kept"
 
 
 def ends_with_scripts(draft: PlanBuilder) -> bool:
-    """Whether training has succeeded, and the job's outcome now depends on how its scripts exit.
-
-    It is false if the aggregator's last status was shortened, and omits who has left the training loop.
-    """
+    """Whether training has succeeded, and the job's outcome now depends on how its scripts exit."""
     if draft.finished or draft.spec.program.target is None:
         return False
     agg = draft.last_aggregator_status
+    # A shortened status omits who has left the training loop.
     reported = agg is not None and agg.phase == "Succeeded" and agg.after_loop is not None
     return reported or draft.status.scripts is not None
 
@@ -69,10 +66,7 @@ def _script_wait(draft: PlanBuilder) -> ScriptWait:
 
 
 def _track_script(draft: PlanBuilder, member: MemberIntent, *, reported: bool) -> None:
-    """Record that a worker has left its training loop, and remove it from the job once it has exited.
-
-    `reported` says whether the aggregator lists the worker as having left its loop.
-    """
+    """Record that a worker has left its loop, as the aggregator has `reported`, and remove it at its exit."""
     replica = draft.replicas.get(member.id)
     exited = replica is not None and replica.phase == "Exited"
     if replica is not None and exited and replica.exit_code == Exit.SUCCESS:
@@ -88,11 +82,7 @@ def _track_script(draft: PlanBuilder, member: MemberIntent, *, reported: bool) -
 
 
 def _record_failure(draft: PlanBuilder, member: MemberIntent, replica: Replica | None) -> None:
-    """Record that a worker's script has failed after its training loop, unless another failed first.
-
-    `replica` is the worker's pod or process, or None if that is gone. The other scripts continue, since one
-    of them may be saving the result.
-    """
+    """Record the first failure after a training loop. The other scripts go on, as one may be saving."""
     who = name_of(member.id)
     state = _script_wait(draft)
     if replica is None or replica.phase != "Exited" or replica.exit is ExitKind.DISRUPTED:
@@ -165,11 +155,9 @@ def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
 
 
 def _suspend(draft: PlanBuilder, workers: str) -> None:
-    """Handle a request to suspend a job whose scripts are running the code after their training loops.
+    """Suspend a job whose `workers` are past their loops, if resuming it would only rerun the scripts.
 
-    The job is suspended if resuming it would only rerun the scripts, without further training. Otherwise the
-    request is refused, except that a stop by the user or an eviction by a queue fails the job. `workers`
-    names the workers that are running that code, for the messages.
+    Otherwise the request is refused, except that a stop by the user or an eviction by a queue fails the job.
     """
     progress = draft.status.progress
     wanted = requested_suspension(draft)
@@ -198,11 +186,7 @@ def _suspend(draft: PlanBuilder, workers: str) -> None:
 
 
 def _collect_final_status(draft: PlanBuilder) -> bool:
-    """Ask the aggregator for a fresh status once the last script has exited.
-
-    Return True when the job need not wait for it any longer. The status matters because a script may have
-    sent a warning just before it exited.
-    """
+    """Ask for a fresh status, which may have a script's last warning, and return whether the wait is over."""
     if draft.aggregator is None:
         return True
     since = _script_wait(draft).closing_since
@@ -238,23 +222,16 @@ def _finish(draft: PlanBuilder) -> None:
 
 
 def _kill_remaining(draft: PlanBuilder) -> None:
-    """Kill the workers that are still in their training loop when the job finishes.
-
-    On SIGTERM they would leave the loop and save parameters that are not final. On a cluster, only the pods
-    that the aggregator has lost are killed here. The others have the final parameters, and get more time to
-    exit, which keeps their logs.
-    """
+    """Kill the workers that are still in their loop, as on SIGTERM they would save stale parameters."""
     deletes = draft.spec.run_policy.clean_pod_policy != "None"
     for replica in draft.running_replicas("worker"):
+        # Pods that are not lost have the final parameters. They get time to exit, which keeps their logs.
         if not draft.observed.uses_pods or (deletes and draft.state_of(replica.id) == "Lost"):
             draft.stop(replica, _NOT_AWAITED, grace_seconds=0.0)
 
 
 def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list[Remark]:
-    """Return a warning that the job did not wait for these workers' code after the training loop.
-
-    The list is empty if there are no such workers.
-    """
+    """Return a warning that the job did not wait for these workers' code after the training loop."""
     if not members:
         return []
     first = draft.replicas.get(members[0].id)
@@ -276,10 +253,6 @@ def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list
 
 
 def _fail(draft: PlanBuilder, reason: reasons.Reason, message: str) -> None:
-    """Fail a job whose training is complete, but whose scripts did not end well.
-
-    If a script has failed earlier, that failure replaces `reason` and `message`. The job's message ends with
-    the cause, as a traceback does.
-    """
+    """Fail a job whose scripts did not end well. An earlier failure replaces `reason` and `message`."""
     reason, message = _script_wait(draft).failure or (reason, message)
     draft.fail(reason, f"{_RESULTS_KEPT}, but {message}")

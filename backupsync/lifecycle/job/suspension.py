@@ -26,20 +26,14 @@ def requested_suspension(draft: PlanBuilder) -> Halt:
 
 
 def queued(draft: PlanBuilder) -> bool:
-    """Whether the job should be suspended because its Kueue queue holds it back, and not by its spec.
-
-    It is false for a running job that would lose its progress, until the queue evicts it.
-    """
+    """Whether Kueue holds the job back. One that would lose its progress runs until it is evicted."""
     held = bool(draft.observed.held) and not draft.spec.run_policy.suspend
     suspending = draft.status.phase == "Suspended" or draft.status.halting_since is not None
     return held and (draft.observed.evicted or suspending or draft.kind.suspension.allowed(draft))
 
 
 def suspend_if_requested(draft: PlanBuilder) -> bool:
-    """Suspend the job or keep it suspended, if its spec, its queue or Ctrl-C asks for that.
-
-    Returns whether the job must not run.
-    """
+    """Suspend the job if its spec, its queue or Ctrl-C asks for that, and return whether it must not run."""
     wanted = _accept_or_refuse_suspension(draft, requested_suspension(draft))
     status = draft.status
     if wanted and wanted != status.halt:
@@ -57,10 +51,7 @@ def suspend_if_requested(draft: PlanBuilder) -> bool:
 
 
 def _accept_or_refuse_suspension(draft: PlanBuilder, wanted: Halt) -> Halt:
-    """Return the suspension `wanted`, or "" with a warning if the job could not resume from it.
-
-    An eviction by a queue is always honoured, and so is a stop by the user unless its checkpoint fails.
-    """
+    """Return the suspension `wanted`, or "" with a warning if the job could not resume from it."""
     is_unsaved = bool(_checkpoint_problem(draft)) and not draft.observed.evicted
     if is_unsaved:
         draft.update(halting_since=None, halt="")
@@ -115,10 +106,7 @@ def resume(draft: PlanBuilder) -> None:
 
 
 def end_suspension(draft: PlanBuilder) -> None:
-    """Mark a suspended job as Pending, and reset all restart backoffs.
-
-    If the job has had an aggregator, its attempt number in the status is raised, so that a new one starts.
-    """
+    """Mark a suspended job as Pending, reset all backoffs, and allocate the next aggregator."""
     if draft.status.aggregator.attempt:
         allocate_epoch(draft)
     draft.status = map_histories(draft.status, reset_backoff)
@@ -146,10 +134,9 @@ def reopen(status: JobStatus) -> JobStatus:
 
 
 def _discard_progress(draft: PlanBuilder) -> str:
-    """Reset a job that was suspended without durable checkpoints, so that it trains from the beginning.
+    """Reset a job without durable checkpoints, and return the message for the event.
 
-    Return the message for the event. Kueue suspends jobs at will, and users expect such a job to start over,
-    as a Kubernetes Job does.
+    Kueue suspends jobs at will, and users expect such a job to start over, as a Kubernetes Job does.
     """
     lost_iterations = draft.iteration
     draft.update_aggregator(iteration=0)
@@ -191,10 +178,7 @@ def _announce_checkpoint(draft: PlanBuilder, why: str) -> None:
 
 
 def request_suspension(draft: PlanBuilder) -> None:
-    """Ask the aggregator to end training, because the job is suspended or was stopped with Ctrl-C.
-
-    After Ctrl-C, it is also asked to exit.
-    """
+    """Ask the aggregator to end training and, after Ctrl-C, to exit."""
     request_shutdown(draft, suspend=True, stop=draft.status.halt == "Stopped")
 
 
@@ -237,10 +221,7 @@ def _set_suspended(draft: PlanBuilder) -> None:
 
 
 def finish_suspending(draft: PlanBuilder, how: str, *, lossless: bool = True) -> None:
-    """Mark the job as Suspended, and emit an event whose text `how` says what was saved or lost.
-
-    The event is a warning unless the suspension was `lossless`.
-    """
+    """Mark the job as Suspended, with an event whose text `how` says what was saved or lost."""
     _set_suspended(draft)
     draft.emit_event("Normal" if lossless else "Warning", reasons.SUSPENDED, f"the job is suspended: {how}")
 

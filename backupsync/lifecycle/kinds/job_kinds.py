@@ -91,19 +91,12 @@ def _reconcile_ddp(draft: PlanBuilder) -> None:
 
 
 def _stop_if_requested(draft: PlanBuilder) -> bool:
-    """Plan to stop all replicas if the job must be suspended, or restarted with a new authentication key.
-
-    Return True if no replica may start in this reconcile.
-    """
+    """Stop all replicas for a suspension or a new key, and return whether none may start."""
     return suspend_if_requested(draft) or restart_with_new_key(draft)
 
 
 def _run(draft: PlanBuilder, steps: Iterable[_Step]) -> None:
-    """Run the `steps` of a reconcile in order, each of which adds to the plan `draft`.
-
-    It stops as soon as the job has succeeded or failed. Steps that change the workers or start pods are
-    skipped while the job may not do that.
-    """
+    """Run the steps that are allowed now, until the job has succeeded or failed."""
     for step in steps:
         if step in _MEMBERSHIP_STEPS and membership_is_frozen(draft):
             continue
@@ -196,7 +189,6 @@ _STEPS: Final = (
     start_assigned_replicas,
     _report_phase,
 )
-"""The steps that reconcile a running job with a parameter server."""
 _MEMBERSHIP_STEPS: Final = frozenset(
     (
         check_shards,
@@ -215,8 +207,7 @@ _MEMBERSHIP_STEPS: Final = frozenset(
         membership.start_missing,
     )
 )
-"""The steps of a reconcile that add, remove or replace workers and shards. They are skipped while the
-aggregator rejects the operator's key, as it then cannot learn of such changes; see `job_key.py`."""
+"""The steps that change workers and shards, of which an aggregator that rejects the key cannot learn."""
 _DDP_STEPS: Final = (
     completion.check_deadline,
     _set_start_time,
@@ -244,7 +235,6 @@ _DDP_STEPS: Final = (
     ddp_workers.start_workers,
     _report_phase,
 )
-"""The steps that reconcile a running DDP job."""
 _START_STEPS: Final = frozenset(
     (
         aggregator.start_aggregator,
@@ -253,8 +243,7 @@ _START_STEPS: Final = frozenset(
         ddp_workers.start_workers,
     )
 )
-"""The steps of a reconcile that create pods. They are skipped while a job waits for its next try to fit a
-ResourceQuota, or for its old pods to release theirs."""
+"""The steps that create pods, which a job skips while it waits for a ResourceQuota."""
 
 _AGGREGATOR: Final = JobKind(
     reconcile=_reconcile_with_aggregator,

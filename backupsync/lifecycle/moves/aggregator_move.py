@@ -32,10 +32,7 @@ def why_aggregator_stays(draft: PlanBuilder) -> str:
 
 
 def move_aggregator(draft: PlanBuilder, cause: str) -> None:
-    """Begin or continue to move the aggregator to another node, if that is safe.
-
-    Call this in every reconcile. `cause` says why it should move, and is empty if it should stay.
-    """
+    """Begin or continue a safe move. Call this in every reconcile, with no `cause` if it should stay."""
     _check_handover(draft)
     replica = draft.replicas.get(draft.aggregator_id)
     request = None
@@ -45,10 +42,7 @@ def move_aggregator(draft: PlanBuilder, cause: str) -> None:
 
 
 def _check_handover(draft: PlanBuilder) -> None:
-    """Cancel the move of an aggregator that was asked to save and exit, if the move cannot succeed.
-
-    That is so if it could not save, or if the placeholder pod on its new node is lost before it has exited.
-    """
+    """Cancel a handover if the aggregator could not save, or its placeholder is lost before it exits."""
     handover = draft.status.handover
     desired = draft.status.desired
     agg = draft.aggregator
@@ -63,10 +57,7 @@ def _check_handover(draft: PlanBuilder) -> None:
 
 
 def _can_hand_over(draft: PlanBuilder) -> bool:
-    """Whether the aggregator can exit for a successor now without losing anything.
-
-    It must be training and able to save, and none of the job's pods that hold training state may be stopping.
-    """
+    """Whether the aggregator can exit for a successor now without losing anything."""
     agg = draft.aggregator
     if agg is None or draft.observed.aggregator_overdue or not draft.status.begun:
         return False

@@ -12,8 +12,7 @@ from backupsync.lifecycle.types import Replica, ReplicaId, Role
 from backupsync.moves import POLICIES, Cause, Move, NewPod, Stage, TakeOver, Timing, Wait, Withdraw, advance
 
 BEYOND_QUOTA: Final = 1
-"""The number of replacement pods that a job may run in addition to those for which its queue has reserved
-quota."""
+"""How many replacement pods a job may run beyond the quota that its queue has reserved."""
 
 
 class MoveRequest(NamedTuple):
@@ -25,11 +24,7 @@ class MoveRequest(NamedTuple):
 
 
 def observe_pod(draft: PlanBuilder, id_: ReplicaId, name: str, *, was_seen: bool = False) -> NewPod:
-    """Return how far a replacement pod has got, from being requested to running.
-
-    A running pod has the stage LOADING, because only the caller knows when it is ready to take over. `name`
-    is what messages call the pod, and `was_seen` says that it has existed before.
-    """
+    """Return how far a replacement has got. A running pod is LOADING, as only the caller knows more."""
     pod = draft.replicas.get(id_)
     if pod is None:
         if was_seen:
@@ -59,18 +54,12 @@ def _describe_problem(pod: Replica) -> str:
 
 
 def job_timing(draft: PlanBuilder) -> Timing:
-    """Return the two times from which the time limits of a replacement pod are derived.
-
-    They are the job's `stragglers.surge.pendingSeconds`, and how long its workers have taken to start.
-    """
+    """Return the times from which the limits of a replacement pod are derived."""
     return Timing(draft.spec.stragglers.surge.pending_seconds, measured_start(draft))
 
 
 def follow(draft: PlanBuilder, move: Move) -> Wait | TakeOver | Withdraw:
-    """Decide whether to wait for replacement pods, let them take over from the old ones, or cancel them.
-
-    For a wait, this schedules a reconcile at its time limit.
-    """
+    """Decide on a move's new pods, and schedule a reconcile for the time limit of a wait."""
     decision = advance(move, job_timing(draft), draft.now)
     if isinstance(decision, Wait) and decision.until < math.inf:
         draft.requeue_at(decision.until)
@@ -78,11 +67,7 @@ def follow(draft: PlanBuilder, move: Move) -> Wait | TakeOver | Withdraw:
 
 
 def back_off(draft: PlanBuilder, cause: Cause, tries: int, since: float) -> bool:
-    """Return whether a pod's move to another node must still pause after `tries` failed tries.
-
-    `cause`, the reason for the move, selects the backoff policy. The pause began at the Unix time `since`.
-    While it lasts, a reconcile is scheduled for its end.
-    """
+    """Return whether a move must still pause after `tries` failures, and schedule the end of the pause."""
     return draft.wait_until(since + POLICIES[cause].backoff.after_tries(tries))
 
 
@@ -96,11 +81,7 @@ def exceeds_quota(draft: PlanBuilder) -> bool:
 
 
 def blocked_replica(draft: PlanBuilder) -> ReplicaId | None:
-    """Return a pod that training waits for and that was rejected or is unschedulable, or None.
-
-    Such a pod needs the cluster's capacity more than the replacements for pods that only move to another
-    node.
-    """
+    """Return a rejected or unschedulable pod that training waits for, and that comes before any move."""
     if not draft.kind.cannot_train(draft) or briefly_silent(draft):
         return None
     refused = refused_replicas(draft)
@@ -131,10 +112,7 @@ def notice_text(replica: Replica) -> str:
 
 
 def report_cancellation(draft: PlanBuilder, role: Role, why: str, *, needed: bool) -> None:
-    """Emit an event that the move of a role's replicas to other nodes is cancelled, and why.
-
-    It is a warning if the move is still `needed`.
-    """
+    """Emit an event that a move is cancelled, which is a warning if it is still `needed`."""
     subject = "the workers" if role == "worker" else f"the {role}"
     message = f"the move of {subject} is cancelled because {why}"
     draft.emit_event("Warning" if needed else "Normal", reasons.MOVE_CANCELLED, message)

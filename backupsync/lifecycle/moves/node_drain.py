@@ -24,11 +24,7 @@ from backupsync.moves import Cause, Move, NewPod, Stage, Withdraw
 
 
 def drain_nodes(draft: PlanBuilder) -> None:
-    """Plan replacements for workers whose nodes are about to be removed, and update those in progress.
-
-    The changes go into `draft`, the plan of this reconcile. No replacement starts while it would exceed the
-    quota, or while a pod that training needs cannot start.
-    """
+    """Start and follow the replacements of workers whose nodes are about to be removed."""
     if not draft.status.moves and not any(replica.notice for replica in draft.observed.replicas):
         return
     blocked = describe_blocked_pod(draft)
@@ -39,11 +35,7 @@ def drain_nodes(draft: PlanBuilder) -> None:
 
 
 def _advance_migration(draft: PlanBuilder, move: Migration, blocked: str) -> Migration | None:
-    """Update a worker's move off a node that is about to be removed, and return its new state.
-
-    The result is None once the move is complete or unnecessary. `blocked`, unless empty, describes a pod that
-    training needs, for whose sake the replacement is cancelled.
-    """
+    """Return a migration's new state, or None once it is over. A `blocked` pod cancels the replacement."""
     of_rank = {m.attempt: m for m in draft.status.members if m.rank == move.rank}
     if move.attempt not in of_rank:
         return None

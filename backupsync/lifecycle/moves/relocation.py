@@ -21,10 +21,9 @@ from backupsync.moves import Move, NewPod, Stage, TakeOver, Withdraw
 
 
 def reserve_room(draft: PlanBuilder, request: MoveRequest | None, *, can_stop: bool) -> None:
-    """Reserve room for the aggregator with an idle placeholder pod, and then begin its handover.
+    """Reserve room for the aggregator with a placeholder, and then begin its handover.
 
-    Call this in every reconcile. `request` is None while the aggregator should stay, and `can_stop` says
-    whether stopping it now would lose nothing.
+    Call this in every reconcile. `can_stop` says whether stopping it now would lose nothing.
     """
     _follow_replacement(draft)
     relocation = draft.status.relocation
@@ -64,10 +63,7 @@ def placeholder_problem(draft: PlanBuilder, relocation: Relocation) -> str:
 
 
 def release_placeholder(draft: PlanBuilder) -> None:
-    """Give up the pod that reserves room for the next aggregator, if this plan starts that.
-
-    Once the job is ending or being stopped, cancel all moves to other nodes.
-    """
+    """Give up the placeholder if this plan starts the next aggregator. In an ending job, cancel all moves."""
     status = draft.status
     has_outcome = status.desired is not None and status.desired.outcome is not None
     ending = has_outcome or status.scripts is not None
@@ -81,11 +77,7 @@ def release_placeholder(draft: PlanBuilder) -> None:
 
 
 def _follow_replacement(draft: PlanBuilder) -> None:
-    """Update or remove the stored move, according to what has become of the aggregator.
-
-    It is removed once the successor has a node. If the aggregator was replaced for another reason while room
-    was being reserved, its successor gets that room.
-    """
+    """Update or remove the stored move, according to what has become of the aggregator."""
     relocation = draft.status.relocation
     if relocation is None:
         return
@@ -124,10 +116,7 @@ def _await_placeholder(
 
 
 def _observe_placeholder(draft: PlanBuilder, relocation: Relocation) -> NewPod:
-    """Return how far the placeholder pod has got.
-
-    It is ready only once it runs, which shows that its node can mount the checkpoints.
-    """
+    """Return how far the placeholder has got. Only running shows that its node can mount the checkpoints."""
     observed = {placeholder.number: placeholder for placeholder in draft.observed.placeholders}
     placeholder = observed.get(relocation.placeholder, Placeholder(number=relocation.placeholder))
     if placeholder.problem:

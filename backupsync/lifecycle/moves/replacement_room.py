@@ -26,10 +26,7 @@ OVER_QUOTA: Final = "the namespace already uses more than its quota"
 
 
 def describe_wait(draft: PlanBuilder, candidate: MemberIntent) -> str:
-    """Return what a straggler's new pod is waiting for, such as a node or quota, with the remedy.
-
-    The result is empty if nothing holds the pod up.
-    """
+    """Return what a straggler's new pod is waiting for, if anything, with the remedy."""
     replica = draft.replicas.get(candidate.id)
     if replica is not None:
         return ROOM_ON_ANOTHER_NODE if replica.reason == reasons.UNSCHEDULABLE else ""
@@ -44,10 +41,7 @@ def describe_wait(draft: PlanBuilder, candidate: MemberIntent) -> str:
 
 
 def describe_quota_wait(refusal: QuotaRefusal, obstacle: str) -> str:
-    """Return text that says which quota a straggler's new pod is waiting for, and how to provide it.
-
-    `obstacle` says why the slow pod is not deleted first to free its own quota.
-    """
+    """Say which quota a new pod lacks. `obstacle` is why the slow pod is not deleted to free its own."""
     return (
         f"quota for one more worker ({refusal.summary}); raise the ResourceQuota; the slow pod is "
         f"not deleted first, because {obstacle}"
@@ -55,10 +49,7 @@ def describe_quota_wait(refusal: QuotaRefusal, obstacle: str) -> str:
 
 
 def free_quota_for_replacements(draft: PlanBuilder) -> None:
-    """Delete slow workers' pods early if a ResourceQuota refuses the pods that are to replace them.
-
-    This is done only if the quota is the only obstacle, and backup workers keep the job training meanwhile.
-    """
+    """Delete slow pods early if only a quota holds up their replacements, and backups cover for them."""
     refusal = _quota_refusal(draft)
     if not refusal or _awaits_other_pod(draft) or describe_more_important_pod(draft):
         return
@@ -83,21 +74,14 @@ def free_quota_for_replacements(draft: PlanBuilder) -> None:
 
 
 def _quota_refusal(draft: PlanBuilder) -> QuotaRefusal | None:
-    """Return a ResourceQuota's refusal of any missing worker pod, or None.
-
-    It applies to all of them, because the operator tries no further worker pod after one is refused.
-    """
+    """Return a quota's refusal of any missing worker. The operator tries no other worker after that."""
     missing = {member.id for member in draft.status.members} - draft.replicas.keys()
     refusals = (rejection.quota for rejection in draft.observed.rejections if rejection.replica in missing)
     return next(filter(None, refusals), None)
 
 
 def _awaits_other_pod(draft: PlanBuilder) -> bool:
-    """Whether a straggler's replacement should wait for another worker before it takes any quota.
-
-    It should while a worker is terminating, or while another worker from the same slow node is being
-    replaced.
-    """
+    """Whether a worker is terminating, or another one from the same slow node is being replaced."""
     under_way = draft.status.stragglers.under_way
     slow_attempts = {} if under_way is None else under_way.attempts
     for member in draft.status.members:
@@ -109,11 +93,7 @@ def _awaits_other_pod(draft: PlanBuilder) -> bool:
 
 
 def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: QuotaRefusal) -> str:
-    """Return why a slow worker's pod is not deleted early to free quota for its replacement.
-
-    `refusal` is the ResourceQuota's refusal of the replacement. The result is empty if the pod may be
-    deleted.
-    """
+    """Return why a slow worker's pod is not deleted early to free quota for its replacement, if so."""
     if not refusal.fits_after_deletion:
         return OVER_QUOTA
     if new_workers_may_fail(draft) or _has_failed_candidate(draft):
@@ -132,10 +112,7 @@ def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: QuotaRefusal) ->
 
 
 def _has_failed_candidate(draft: PlanBuilder) -> bool:
-    """Whether a worker's replacement has failed before it could take over.
-
-    Its pod can still be observed, because it is kept for its log.
-    """
+    """Whether a candidate has failed. Its pod can still be observed, because it is kept for its log."""
     attempts = {member.rank: member.attempt for member in draft.status.members if not member.candidate}
     ended = (pod for pod in draft.observed.replicas if pod.id.role == "worker" and pod.phase == "Exited")
     failed = (pod.id for pod in ended if pod.exit in (ExitKind.RETRYABLE, ExitKind.PERMANENT))
@@ -143,11 +120,7 @@ def _has_failed_candidate(draft: PlanBuilder) -> bool:
 
 
 def _would_come_back(draft: PlanBuilder, rank: int) -> bool:
-    """Whether a new pod for the slow worker `rank` would probably be scheduled on the same node again.
-
-    That is assumed if another slow worker on that node was replaced, and its new pod landed there again. It
-    is false for that other worker itself, which may try again.
-    """
+    """Whether a new pod would probably land on the same node, as another slow worker's has."""
     history = draft.status.stragglers
     pods = draft.replicas_of(m for m in draft.status.members if not m.candidate)
     node = next((f.node for f in history.break_even.follow_ups if f.rank == rank), "")
@@ -173,10 +146,7 @@ def _dependable_ranks(draft: PlanBuilder) -> set[int]:
 
 
 def _slower_ranks(draft: PlanBuilder, rank: int) -> set[int]:
-    """Return the ranks of the workers that are clearly slower than worker `rank`.
-
-    They are no use as its backups: if its pod were deleted, the job would have to wait for them.
-    """
+    """Return the ranks that are clearly slower than worker `rank`, and so no use as its backups."""
     samples = draft.observed.samples
     if samples is None:
         return set()
@@ -192,10 +162,7 @@ def _slower_ranks(draft: PlanBuilder, rank: int) -> set[int]:
 
 
 def describe_more_important_pod(draft: PlanBuilder) -> str:
-    """Say which pod lacks a node or quota, and matters more than a straggler's replacement.
-
-    The result is empty if there is no such pod.
-    """
+    """Say which pod, if any, lacks a node or quota and matters more than a straggler's replacement."""
     successors = {ReplicaId("worker", move.rank, move.successor) for move in draft.status.moves}
     missing = {m.id for m in draft.status.members if not m.candidate} if draft.is_redistributing else set()
     needed = blocked_replica(draft) or min((successors | missing) & refused_replicas(draft), default=None)
@@ -203,23 +170,14 @@ def describe_more_important_pod(draft: PlanBuilder) -> str:
 
 
 def retry_later(draft: PlanBuilder, ranks: Collection[int], waits_for: str = "") -> None:
-    """Record that a cancelled replacement of the slow `ranks` is tried again after a backoff.
-
-    The cancelled try does not count against `stragglers.budget`. `waits_for` says what the next try needs.
-    This does nothing unless the job's straggler rule is BreakEven, which replaces a worker once its slowness
-    has cost more time than a replacement would.
-    """
+    """Under the rule BreakEven, retry a cancelled replacement after a backoff, without using the budget."""
     if draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN:
         history = with_retry(draft.status.stragglers, ranks, draft.now)
         draft.update(stragglers=waiting_for(history, waits_for))
 
 
 def _candidates(draft: PlanBuilder) -> list[MemberIntent]:
-    """Return the new workers that are to replace stragglers, and start while those are still running.
-
-    The list is empty unless the job's straggler rule is BreakEven, which replaces a worker once its slowness
-    has cost more time than a replacement would.
-    """
+    """Return the candidates that are to replace stragglers under the rule BreakEven."""
     under_way = draft.status.stragglers.under_way
     is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
     if under_way is None or under_way.kind != "Surge" or not is_break_even:

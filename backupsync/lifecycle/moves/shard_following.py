@@ -24,11 +24,7 @@ from backupsync.moves import ROOM_SECONDS, Cause, Move, Withdraw
 
 
 def follow_workers(draft: PlanBuilder) -> None:
-    """Start to move one shard to a worker's node, if that frees a node or spreads the shards more evenly.
-
-    The move is added to `draft`, the plan of this reconciliation. This applies only to a job with
-    `mirrorShards`, and only while it trains and no pod is being replaced.
-    """
+    """Start to move one shard to a worker's node, if that frees a node or spreads the shards more evenly."""
     if not (draft.observed.shards_follow_workers and draft.spec.has_mirrors):
         return
     _forget_unreachable_nodes(draft)
@@ -48,11 +44,7 @@ def follow_workers(draft: PlanBuilder) -> None:
 
 
 def cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) -> None:
-    """Cancel a shard's move to a worker's node if the new pod does not start there.
-
-    This changes `draft`, the plan of this reconciliation. `leaving` says that the shard must now leave its
-    own node for another reason, and cannot wait for that particular node.
-    """
+    """Cancel a move whose pod does not start. `leaving` means that the shard can no longer wait for it."""
     candidate = candidate_for(draft, shard)
     if candidate is None or not candidate.requires_target:
         return
@@ -76,11 +68,7 @@ def cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) ->
 
 
 def _is_settled(draft: PlanBuilder) -> bool:
-    """Whether the job is stable enough for an optional move of a shard.
-
-    It must be training with two copies of every part of the model. No pod may be in the middle of a
-    replacement, and the API server must not have refused to create any of the job's objects.
-    """
+    """Whether the job trains with two copies of every part, and no pod is being replaced or refused."""
     agg = draft.aggregator
     status = draft.status
     if agg is None or agg.phase != "Training" or not draft.fails_over or draft.kind.cannot_train(draft):
@@ -96,11 +84,7 @@ def _is_settled(draft: PlanBuilder) -> bool:
 
 
 def _forget_unreachable_nodes(draft: PlanBuilder) -> None:
-    """Remove unreachable nodes from the nodes that shards avoid.
-
-    A shard on such a node was lost only because the whole node went down, so it may return once the node is
-    back.
-    """
+    """Let shards return to unreachable nodes, since they were lost only because the node went down."""
     unreachable = {pod.node for pod in draft.observed.replicas if not pod.node_ready}
     for shard in draft.status.shards:
         avoid = tuple(node for node in shard.avoid if node not in unreachable)
@@ -109,10 +93,7 @@ def _forget_unreachable_nodes(draft: PlanBuilder) -> None:
 
 
 def _forget_vacated_nodes(draft: PlanBuilder) -> None:
-    """Make each shard forget the nodes that it has tried to move to or has left, if they have no worker.
-
-    That keeps the status small, and lets a shard try a node again if a worker returns to it.
-    """
+    """Forget tried or left nodes that have no worker, so that a shard may follow a worker that returns."""
     workers = workers_per_node(draft)
     for shard in draft.current_shards:
         tried = tuple(node for node in shard.tried if node in workers)
@@ -122,10 +103,7 @@ def _forget_vacated_nodes(draft: PlanBuilder) -> None:
 
 
 def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
-    """Return a worker's node to which `shard` should move; empty if it should stay.
-
-    It should move if its own node has no worker, or if the move spreads the shards more evenly.
-    """
+    """Return a node to move to, if the shard's own has no worker or the shards would be more even."""
     current = draft.replicas[shard.id].node
     workers = workers_per_node(draft)
     shards = other_shards_per_node(draft, shard)
@@ -144,10 +122,7 @@ def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
 
 
 def _nodes_of_live_workers(draft: PlanBuilder) -> list[str]:
-    """Return the node of each worker that has joined the aggregator.
-
-    Shards move only to these nodes, and not to that of a worker that cannot start.
-    """
+    """Return the node of each worker that has joined, so that no shard follows one that cannot start."""
     return [pod.node for pod in draft.running_replicas("worker") if draft.state_of(pod.id) == "Live"]
 
 

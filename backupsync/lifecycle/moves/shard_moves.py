@@ -29,13 +29,10 @@ from backupsync.moves import MAX_RETRY_SECONDS, POLICIES, Cause, Move, Withdraw,
 from backupsync.spec.stragglers import StragglerMode
 
 _FOUND_NO_ROOM: Final = reasons.SHARD_MOVE_CANCELLED
-"""The event reason that is stored among a slow shard's reported reasons (`ShardIntent.told`) to remember that
-its replacement has found no node or quota."""
+"""In `ShardIntent.told`, this records that the shard's replacement has found no node or quota."""
 
 
 class _Reason(NamedTuple):
-    """Why a parameter server shard should move to a new pod: the kind of cause, and a text for messages."""
-
     cause: Cause
     text: str
 
@@ -73,26 +70,17 @@ def move_shards(draft: PlanBuilder) -> None:
 
 
 def _describe_rival(draft: PlanBuilder, reason: _Reason | None) -> str:
-    """Say which pod needs room more urgently than a moving shard's new pod; empty if none does.
-
-    That is a rejected or unschedulable pod that training waits for. `reason` is why the shard moves. If its
-    node is about to be removed, an unschedulable worker does not come first. That worker would gain nothing,
-    as the shard holds no GPU, and needs its new room anyway once its node has gone.
-    """
+    """Say which pod needs room more urgently than a moving shard's new pod; empty if none does."""
     blocked = blocked_replica(draft)
     is_unscheduled_worker = blocked is not None and blocked.role == "worker" and blocked in draft.replicas
+    # That worker would gain nothing: the shard holds no GPU, and needs its new room anyway.
     if is_unscheduled_worker and reason is not None and reason.cause is Cause.NOTICE:
         return ""
     return describe_blocked_pod(draft)
 
 
 def _reset_outdated_backoff(draft: PlanBuilder, shard: ShardIntent, reason: _Reason | None) -> ShardIntent:
-    """Reset the backoff between a shard's moves if it no longer applies, and return the updated shard.
-
-    It no longer applies if the shard need not move (`reason` is None) and its last try began at least
-    `MAX_RETRY_SECONDS` ago, or if a slow shard whose new pod found no node or quota now has a more urgent
-    reason to move.
-    """
+    """Reset the backoff between a shard's moves if it has long been at rest, or now has an urgent reason."""
     if reason is None:
         is_over = bool(shard.moves) and draft.now >= (shard.moved_at or 0.0) + MAX_RETRY_SECONDS
     else:
@@ -115,11 +103,7 @@ def _withdraw(draft: PlanBuilder, shard: ShardIntent, candidate: ShardIntent, de
 
 
 def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
-    """Return why a shard should move to a new pod, or None if it should stay.
-
-    It should if its pod is being terminated, its node is lost or about to be removed, or it is slow and the
-    job replaces stragglers.
-    """
+    """Return why a shard should move to a new pod, or None if it should stay."""
     replica = draft.replicas.get(shard.id)
     if replica is None or not draft.may_hold_state(shard.id):
         return None
@@ -133,12 +117,7 @@ def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
 
 
 def _check_move_limits(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, *, is_blocked: bool) -> bool:
-    """Return whether a shard may begin to move now, given its backoff and the limits on moves.
-
-    A reconcile is scheduled for the end of a backoff. A move that can wait does so if it would exceed the
-    quota, or if a pod that training needs finds no node or quota (`is_blocked`). A slow shard must also keep
-    within the straggler settings' limits on how often shards move.
-    """
+    """Return whether a shard may begin to move. `is_blocked` means that a needed pod finds no room."""
     can_wait = POLICIES[reason.cause].yields
     if can_wait and is_blocked:
         return False
@@ -150,11 +129,7 @@ def _check_move_limits(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, 
 
 
 def _check_budget(draft: PlanBuilder, shard: ShardIntent) -> bool:
-    """Return whether a slow shard may move to another node now, and report a limit that prevents it.
-
-    It waits while another shard is moving. `stragglers.cooldown` sets the pause between one shard's moves,
-    and `stragglers.budget` limits the number of moves in a sliding period.
-    """
+    """Return whether the cooldown, the budget and other moves let a slow shard move, and report if not."""
     settings = draft.spec.stragglers
     moves = draft.status.slow_shard_moves
     own_moves = [at for index, at in moves if index == shard.index]

@@ -25,18 +25,15 @@ from backupsync.stragglers.remediation_history import with_suspicion
 
 CONDITION: Final = "SlowAggregator"
 AGGREGATOR_LASTING_SECONDS: Final = 60.0
-"""The least time for which the aggregator must have been slow before it moves to another node. A shorter
-slowdown may end by itself, as when another pod starts on the node. The wait is shorter than for a slow
-worker, because no backup covers for the aggregator meanwhile."""
+"""How long the aggregator must be slow before it moves. A shorter slowdown may end by itself, as when another
+pod starts. A slow worker gets longer, because backups cover for it.
+"""
 MIN_GAIN: Final = 0.5
-"""The fraction of a slow aggregator's delay that its move to another node must have removed to count as
-having helped."""
+"""The fraction of the delay that a move must have removed to count as having helped."""
 REPORTED_CHANGE: Final = 1.5
-"""The factor by which a slow aggregator's timings must change before the condition SlowAggregator shows the
-new ones. Each update is an API write."""
+"""The factor of change from which the condition shows new timings. Each update is an API write."""
 _SUSPICION_WEIGHT: Final = 1.0
-"""How much the move of a slow aggregator adds to the old node's suspicion score, by which new pods avoid slow
-nodes. It is subtracted again if the move did not help."""
+"""What a move adds to the old node's suspicion score. It is subtracted again if the move did not help."""
 _EVIDENCE: Final[dict[str, str]] = {
     "throttling": "it is throttled by its CPU limit",
     "contention": "it waits for a CPU",
@@ -45,12 +42,9 @@ _EVIDENCE: Final[dict[str, str]] = {
 
 
 class _Decision(NamedTuple):
-    """The decision whether a slow aggregator moves to another node, with a text that explains it."""
-
     text: str
     event: reasons.Reason | None = None
-    """The reason of the event that announces a move of the aggregator, real or dry-run; None if the
-    aggregator stays for now."""
+    """The reason of the event that announces a real or dry-run move; None if the aggregator stays."""
 
 
 def handle_slow_aggregator(draft: PlanBuilder) -> str:
@@ -86,11 +80,7 @@ def _update(draft: PlanBuilder, **changes: Any) -> None:
 
 
 def _follow_replacement(draft: PlanBuilder) -> None:
-    """Once a slow aggregator has been replaced, clear the status's record of its slowdown.
-
-    If it was moved to another node, count that move against `stragglers.budget`, and raise the old node's
-    suspicion score, by which new pods avoid slow nodes.
-    """
+    """Clear the record of a replaced aggregator. If it was moved, use the budget and suspect its node."""
     oldest = draft.now - draft.spec.stragglers.budget.period_seconds
     _update(draft, moved_at=tuple(at for at in draft.status.slow_aggregator.moved_at if at > oldest))
     state = draft.status.slow_aggregator
@@ -136,10 +126,7 @@ def _handle_slowdown(draft: PlanBuilder, replica: Replica, timing: AggregatorTim
 
 
 def _record_if_new(draft: PlanBuilder, reason: reasons.Reason) -> bool:
-    """Note an event's `reason` in the status; return False if the aggregator's slowdown already has it.
-
-    Callers use this to emit each event only once per slowdown.
-    """
+    """Record an event's reason, and return whether it is new for this slowdown."""
     emitted_reasons = draft.status.slow_aggregator.told
     if reason in emitted_reasons:
         return False
@@ -160,10 +147,7 @@ def _describe_delay(timing: AggregatorTiming) -> str:
 
 
 def _decide(draft: PlanBuilder, replica: Replica, timing: AggregatorTiming) -> _Decision:
-    """Decide whether a slow aggregator moves to another node, with a text that explains the decision.
-
-    The text contains no figure that changes with each measurement, because it goes into a condition.
-    """
+    """Decide on a move. The text goes into a condition, so it has no figure that keeps changing."""
     if timing.cause == "throttling":
         return _Decision(f"it is not moved, as its node is not the cause; {_limit_remedy(draft, replica)}")
     if draft.observed.single_node:
@@ -199,10 +183,7 @@ def _exhausted_budget(draft: PlanBuilder) -> str:
 
 
 def _why_not_now(draft: PlanBuilder, timing: AggregatorTiming) -> str:
-    """Return why moving a slow aggregator to another node does not pay or is not allowed yet, or "".
-
-    `timing` is its latest measurement, which says how long it has been slow and what that has cost.
-    """
+    """Return why a move does not pay or is not allowed yet, if so."""
     price = move_price(draft)
     seconds_left = None if draft.status.progress is None else draft.status.progress.eta_seconds
     lost_share = timing.delay_seconds / timing.iteration_seconds if timing.iteration_seconds else 1.0
@@ -226,11 +207,7 @@ def _node_remedy(timing: AggregatorTiming) -> str:
 
 
 def _limit_remedy(draft: PlanBuilder, replica: Replica) -> str:
-    """Return advice on where to raise the CPU limit that throttles the aggregator.
-
-    The pod's limit may be below its template's. Someone may then have resized it on purpose, which a move to
-    another node would undo.
-    """
+    """Say where to raise the CPU limit. Someone may have resized the pod on purpose, which a move undoes."""
     in_template = cpu_limit_of(draft.spec.aggregator.template or {}, "aggregator")
     field = "resources.limits.cpu in spec.aggregator.template"
     if not replica.cpu_limit:
@@ -250,10 +227,9 @@ def _end_slowdown(draft: PlanBuilder, message: str) -> None:
 
 
 def _judge_move(draft: PlanBuilder, replica: Replica, move: AggregatorMove, timing: AggregatorTiming) -> None:
-    """Report whether moving a slow aggregator has helped, by comparing the timings before and after.
+    """Report whether the move has helped, by comparing the timings before and after.
 
-    `replica` is the new aggregator, and `timing` its measurement. An aggregator that is slow from its start
-    has no faster past to compare itself with. So it never reports a slowdown, and is not moved again.
+    An aggregator that is slow from its start has no faster past, so it reports no slowdown and stays.
     """
     before = move.timing
     if draft.spec.aggregation.total != move.workers:

@@ -36,11 +36,9 @@ from backupsync.stragglers.types import BreakEvenHistory
 PAUSE_ANNOTATION: Final = "backupsync.dev/pause-stragglers"
 """The annotation on a job that pauses the remediation of stragglers while it is "true"."""
 OVERSUBSCRIBED_RATIO: Final = 0.2
-"""The machine of a local run counts as oversubscribed if the median worker spends more than this fraction of
-its step time waiting for a CPU."""
+"""A local machine is oversubscribed if the median worker waits for a CPU for more of its step time."""
 FOLLOW_UP_SECONDS: Final = 10.0
-"""The time between two reconciles that check whether a replaced or recovered worker stays fast. They need a
-timer, because metrics that show no slow worker trigger no reconcile."""
+"""The pause between checks that a worker stays fast. Metrics without a slow one trigger no reconcile."""
 _NO_RESULT_REASONS: Final = (
     reasons.NOT_JUDGED,
     reasons.SUSPENDED,
@@ -52,10 +50,7 @@ _NO_RESULT_REASONS: Final = (
 
 
 def handle_stragglers(draft: PlanBuilder) -> None:
-    """Detect slow workers, report them in events and conditions, and plan their restart or replacement.
-
-    Workers are restarted or replaced only if `stragglers.mode` is Enforce and that is not paused.
-    """
+    """Detect slow workers, report them in events and conditions, and plan their restart or replacement."""
     if is_enforcing(draft):
         free_quota_for_replacements(draft)
     no_restart = why_no_replacement(draft) or why_default_only_observes(draft)
@@ -67,11 +62,9 @@ def handle_stragglers(draft: PlanBuilder) -> None:
 def assess_stragglers(
     draft: PlanBuilder, *, restarts_all: bool = False, no_restart: str = ""
 ) -> Remediation | None:
-    """Run straggler detection, and return the restart or replacement of slow workers to apply, if any.
+    """Run straggler detection, report its results, and return the remediation to apply, if any.
 
-    Its results become events and conditions of the job. `restarts_all` says that replacing one worker
-    restarts all of them, as in a DDP job. `no_restart`, unless empty, says why the workers must not restart
-    now.
+    `restarts_all` is for a DDP job. `no_restart`, unless empty, says why the workers must not restart now.
     """
     samples = _samples(draft)
     job = structs.replace(_job_view(draft, samples), restarts_all=restarts_all, no_restart=no_restart)
@@ -96,11 +89,7 @@ def assess_stragglers(
 
 
 def _awaits_lasting_recovery(history: StragglerHistory) -> bool:
-    """Whether straggler detection is still checking that a worker, or the whole job, stays fast.
-
-    This applies to the rule BreakEven, which weighs the time lost to a slow worker against the cost of
-    replacing it.
-    """
+    """Whether the rule BreakEven is still checking that a worker, or the whole job, stays fast."""
     recovers = any(record.told and not record.straggler for record in history.ranks)
     return recovers or bool(history.break_even.follow_ups or history.break_even.breaker_blocks)
 
@@ -116,10 +105,7 @@ def is_enforcing(draft: PlanBuilder) -> bool:
 
 
 def durable_history(history: StragglerHistory) -> StragglerHistory:
-    """Return the part of a job's straggler history that must be saved before a slow pod is acted on.
-
-    The counters of slow and fast metrics windows are left out, as losing them only delays detection.
-    """
+    """Return what must be stored before acting. Losing the counters of windows only delays detection."""
     ranks = (
         structs.replace(
             record,
@@ -154,11 +140,7 @@ def durable_history(history: StragglerHistory) -> StragglerHistory:
 
 
 def _not_polled_yet(draft: PlanBuilder, samples: Samples) -> bool:
-    """Whether the metrics for straggler detection are missing only for the moment.
-
-    That is so if they have not been queried yet, as after the operator's restart, or if the aggregator has
-    only just stopped responding.
-    """
+    """Whether the metrics are missing only for the moment, as after the operator's restart."""
     if briefly_silent(draft):
         return True
     return draft.aggregator is not None and samples.reason == reasons.NOT_ASKED_YET
@@ -237,11 +219,7 @@ def _worker_view(draft: PlanBuilder, member: MemberIntent) -> MemberView:
 
 
 def is_oversubscribed(samples: Samples) -> bool:
-    """Whether the machine of a local run has too few CPUs for its workers.
-
-    That is so if the median worker waits for a CPU for more than `OVERSUBSCRIBED_RATIO` of its step time, and
-    is assumed if the metrics lack that wait. Without usable metrics, the result is False.
-    """
+    """Whether a local run has too few CPUs. That is assumed if the metrics lack the wait for one."""
     if samples.problem or not samples.workers:
         return False
     ratios = [
@@ -253,10 +231,7 @@ def is_oversubscribed(samples: Samples) -> bool:
 
 
 def _requeue_for_timeout(draft: PlanBuilder) -> None:
-    """Schedule a reconcile for when a straggler's restart or replacement times out.
-
-    Without it, the timeout would go unnoticed if no more metrics arrived.
-    """
+    """Schedule a reconcile for a remediation's timeout, in case no more metrics arrive."""
     remediation = draft.status.stragglers.under_way
     timeout = draft.spec.stragglers.surge.pending_seconds
     if remediation is not None:

@@ -12,20 +12,13 @@ from backupsync.spec import Mode, StragglerMode, StragglerRule
 from backupsync.spec.defaults import MODE_PATH
 
 CHECK_SECONDS: Final = 2.0
-"""While the start of new workers is being timed, the shortest pause between two checks for their first
-iteration. The checks need a timer, because an iteration triggers no reconcile."""
+"""The shortest pause between two checks for new workers' first iteration, which triggers no reconcile."""
 CHECK_SHARE: Final = 0.1
-"""To measure how long new workers take to start, the operator keeps checking for their first iteration. It
-pauses between two checks for this fraction of the time so far, or `CHECK_SECONDS` if that is longer. This
-bounds the relative error of the measurement."""
+"""The pause is at least this share of the time so far, which bounds the measurement's relative error."""
 
 
 def choose_rule(draft: PlanBuilder) -> None:
-    """Record in the status by which rule the job decides to replace a slow worker, and why.
-
-    Threshold applies the limits in `stragglers.slow`. BreakEven weighs the time that the worker has cost the
-    job against the time that a replacement costs.
-    """
+    """Record the job's straggler rule, and the reason for it."""
     rule, reason = _rule_and_reason(draft)
     draft.update(straggler_rule=RuleChoice(rule=rule, reason=reason))
 
@@ -81,11 +74,7 @@ def time_pod_start(draft: PlanBuilder) -> None:
 
 
 def measured_start(draft: PlanBuilder) -> float:
-    """Return the seconds that the job's workers have taken to start; 0 if that is unknown.
-
-    If no complete start has been timed, as when a backup worker stays pending, this is the longest time that
-    a worker took to join.
-    """
+    """Return how long the workers took to start, or to join if no whole start was timed; 0 if unknown."""
     seconds_to_join = (history.start_seconds for history in draft.status.ranks)
     return draft.status.start_timer.seconds or max(seconds_to_join, default=0.0)
 
@@ -118,10 +107,7 @@ def _all_scheduled(draft: PlanBuilder) -> bool:
 
 
 def _is_under_way(replica: Replica) -> bool:
-    """Whether a replica is running, or is starting normally on its node.
-
-    Pulling an image and running init containers are normal. Any other reason to be pending is a fault.
-    """
+    """Whether a replica is running, or is starting normally on its node."""
     if replica.phase == "Pending":
         return bool(replica.node) and replica.reason in ("", *SLOW_REASONS)
     return replica.phase == "Running"

@@ -18,10 +18,7 @@ from backupsync.lifecycle.types import Replica
 
 
 def evacuate_aggregator(draft: PlanBuilder) -> None:
-    """Plan in `draft` to move the aggregator off a node that is about to be removed or that makes it slow.
-
-    If it cannot leave a node that is about to be removed, an event says why.
-    """
+    """Move the aggregator off a node that is slow or about to be removed, or report why it stays."""
     slowness = handle_slow_aggregator(draft)
     replica = on_terminating_node(draft, draft.aggregator_id)
     if replica is not None and draft.status.noticed_epoch != replica.id.attempt:
@@ -49,11 +46,7 @@ def _report_staying(draft: PlanBuilder, aggregator: Replica, why: str) -> None:
 
 
 def evacuate_ddp_workers(draft: PlanBuilder) -> None:
-    """Plan in `draft` an event and a move for the DDP workers whose nodes are about to be removed.
-
-    They are moved only if their script saves on SIGTERM, its checkpoints outlast the pods, and any Kueue
-    quota allows the new pods.
-    """
+    """Report the DDP workers whose nodes are about to be removed, and move them if that is safe."""
     request = _workers_to_move(draft)
     if request is not None:
         _report_worker_notices(draft, request)

@@ -23,25 +23,18 @@ from backupsync.spec import WireSpec
 SILENCE_SECONDS = 30.0
 """Minimum time without an answer to status polls before a running aggregator is considered hung."""
 POLL_GRACE_SECONDS = 10.0
-"""How long the operator or `backupsync run` may be without a status from the aggregator before it reports
-that the aggregator does not respond. A shorter silence may only mean that the operator or the command has
-just started, and has not polled yet."""
+"""How long a missing status goes unreported. A backend that has just started has not polled yet."""
 _REPORT_SECONDS = 2.0
-"""How much earlier than `wire.timeoutSeconds` an aggregator that does not answer polls counts as silent, so
-that the job's status shows this within that timeout. It covers the pause before the first unanswered poll,
-and writing the status."""
+"""How much earlier than `wire.timeoutSeconds` the aggregator counts as silent, so that the status shows it in
+time. It covers the pause before the first unanswered poll, and writing the status.
+"""
 _MIN_OVERDUE_SHARE = 0.5
-"""The least time for which the aggregator may leave polls unanswered before it is reported as silent, as a
-fraction of `wire.timeoutSeconds`. The time is normally that timeout minus `_REPORT_SECONDS`, which would
-leave almost nothing of a very short timeout."""
+"""The least share of the timeout that is left, however short that is beside `_REPORT_SECONDS`."""
 _NO_DURABLE_CHECKPOINT = "there is no durable checkpoint to resume from"
 
 
 def allocate_epoch(draft: PlanBuilder) -> None:
-    """Record a new aggregator in the job's status, numbered one above its predecessors.
-
-    That number is its attempt, or epoch. It becomes the current aggregator, and a later step starts it.
-    """
+    """Make a new aggregator the current one. A later step starts it."""
     draft.update_aggregator(attempt=draft.next_attempt(0, "aggregator"), seen=False)
     failures.track_silence(draft, draft.aggregator_id, silent=False)
 
@@ -58,10 +51,7 @@ def silence_reported_at(draft: PlanBuilder) -> float:
 
 
 def overdue_seconds(wire: WireSpec) -> float:
-    """Return how long the aggregator may leave status polls unanswered before it is reported as silent.
-
-    This is a little less than `wire.timeoutSeconds`, so that the report appears within that timeout.
-    """
+    """Return how long the aggregator may leave polls unanswered before it is reported as silent."""
     return max(wire.timeout_seconds - _REPORT_SECONDS, _MIN_OVERDUE_SHARE * wire.timeout_seconds)
 
 
@@ -77,18 +67,12 @@ def stopped_responding(draft: PlanBuilder) -> bool:
 
 
 def durable(draft: PlanBuilder) -> bool:
-    """Whether the job's checkpoints would survive the loss of the replica that writes them.
-
-    This depends on the storage that the replica was started with, and not on later edits of the spec.
-    """
+    """Whether the checkpoints would survive their writer, by the storage with which that was started."""
     return not draft.observed.checkpoint_loss_cause and draft.kind.keeps_checkpoints(draft)
 
 
 def has_durable_storage(draft: PlanBuilder) -> bool:
-    """Whether the aggregator writes its checkpoints to storage that outlives it.
-
-    If none has been started yet, the answer is for one that would be started now.
-    """
+    """Whether the aggregator's storage outlives it, or would if one were started now."""
     started = draft.status.aggregator.durable
     return _durable_next(draft) if started is None else started
 
@@ -101,26 +85,17 @@ def _durable_next(draft: PlanBuilder) -> bool:
 
 
 def can_restart(draft: PlanBuilder) -> bool:
-    """Whether all replicas can stop without the job having to train again from the beginning.
-
-    That is so if its checkpoints are durable, or if it has completed no iteration yet.
-    """
+    """Whether all replicas can stop without the job having to train again from the beginning."""
     return durable(draft) or not draft.status.begun
 
 
 def _can_replace(draft: PlanBuilder) -> bool:
-    """Whether the aggregator can be replaced without the job having to train again from the beginning.
-
-    That is so in a DDP job, if the checkpoints are durable, or if no iteration has completed.
-    """
+    """Whether the aggregator can be replaced without the job having to train again from the beginning."""
     return not draft.kind.needs_aggregator or can_restart(draft)
 
 
 def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
-    """Return whether a new aggregator can resume training, and fail the job if it cannot.
-
-    `why` says how the previous aggregator ended, for the failure message.
-    """
+    """Return whether a new aggregator can resume, and fail the job if not. `why` says how the last ended."""
     if _can_replace(draft):
         return True
     remedy = draft.observed.checkpoint_loss_cause or (
@@ -138,11 +113,7 @@ def check_resumable(draft: PlanBuilder, why: str = "") -> bool:
 
 
 def check_checkpoints_exist(draft: PlanBuilder) -> None:
-    """Fail a job that has trained and lost its checkpoint storage, if no pod can continue training.
-
-    That is so if the pods that hold the training state and write the checkpoints are missing or pending. They
-    could never start without that storage.
-    """
+    """Fail a job that has lost its checkpoint storage, once the pods that write to it are gone too."""
     if not draft.observed.checkpoint_loss_cause or not draft.status.begun:
         return
     owners = (draft.replicas.get(id_) for id_ in draft.intended() if id_.role == draft.kind.checkpoint_owner)
@@ -188,10 +159,7 @@ def check_aggregator(draft: PlanBuilder) -> None:
 
 
 def _mark_dismissed(draft: PlanBuilder) -> None:
-    """Mark the workers that an aggregator has told to exit, so that their exits are not counted as crashes.
-
-    The mark is removed from a worker that joins the current aggregator instead of exiting.
-    """
+    """Mark the workers that an aggregator has told to exit, so that their exits are no crashes."""
     if draft.dismissed:
         draft.update(members=tuple(structs.replace(m, dismissed=True) for m in draft.status.members))
         return
@@ -225,7 +193,6 @@ def stop_old_aggregators(draft: PlanBuilder) -> None:
 
 
 def _has_handed_over(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether an aggregator that was asked to move to another node has exited and left nothing unsaved."""
     if replica.exit is not ExitKind.ASKED or replica.exit_code != Exit.RESTART:
         return False
     if not draft.kind.needs_aggregator:
@@ -236,11 +203,7 @@ def _has_handed_over(draft: PlanBuilder, replica: Replica) -> bool:
 
 
 def _complete_move(draft: PlanBuilder, cause: str) -> None:
-    """Allocate the next aggregator after the current one has exited in order to move to another node.
-
-    `cause` says why it moves, for the event. A move is not a failure, so it is not counted and has no
-    backoff.
-    """
+    """Allocate the next aggregator after a handover. A move is not counted, and has no backoff."""
     old = draft.aggregator_id
     allocate_epoch(draft)
     message = (
@@ -289,10 +252,9 @@ def _why_handed_over(draft: PlanBuilder) -> str:
 
 
 def _keep_on_lost_node(draft: PlanBuilder, replica: Replica) -> bool:
-    """Return whether an aggregator should be kept although Kubernetes has lost its node.
+    """Whether to keep an aggregator that may still answer, because replacing it would lose iterations.
 
-    It is kept if it may still answer, and replacing it would lose iterations. That lasts until Kubernetes
-    evicts it, and then while it tries to save, for at most a grace period.
+    That lasts until Kubernetes evicts it, and then while it tries to save, for at most a grace period.
     """
     agg = draft.aggregator
     if not draft.kind.needs_aggregator:
@@ -312,15 +274,12 @@ def _keep_on_lost_node(draft: PlanBuilder, replica: Replica) -> bool:
 
 
 def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
-    """Replace an aggregator whose node Kubernetes has lost, unless waiting may save the job's progress.
-
-    It is kept if it still trains and holds the training state, or if there is no checkpoint to resume from
-    and it is not being terminated. If a replaced one returns, the checkpoint directory rejects its writes.
-    """
+    """Replace an aggregator whose node is lost, unless waiting may save the job's progress."""
     failure = failures.on_lost_node(replica)
     if _keep_on_lost_node(draft, replica):
         draft.note(f"{name_of(replica.id)} stays for as long as it answers, although its {failure.detail}")
     elif _can_replace(draft) or replica.stopping:
+        # If the old one returns, the checkpoint directory rejects its writes.
         _replace(draft, *failure)
     else:
         name = name_of(replica.id)
@@ -328,11 +287,7 @@ def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
-    """Replace a running aggregator that has not answered status polls for too long.
-
-    It is kept if its node is not ready and may recover, if it passes its readiness probe, or if the job would
-    have to train again from the beginning.
-    """
+    """Replace a running aggregator that has long been silent, unless it may recover or cannot resume."""
     name = name_of(replica.id)
     since = failures.track_silence(draft, replica.id, silent=draft.aggregator is None and draft.has_responded)
     if since is None:
@@ -353,12 +308,7 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> None:
-    """Count the aggregator's failure, and record its successor in the status.
-
-    `what` happened to it, such as "crashed", and the cause in `detail` go into the event. The job fails
-    instead if `backoffLimit` is exceeded, or if there is no checkpoint to resume from. A DDP job never fails
-    because of its aggregator.
-    """
+    """Count the aggregator's failure and record its successor, or fail the job if it cannot go on."""
     old = draft.aggregator_id
     draft.update_aggregator(iteration=max(draft.status.aggregator.iteration, draft.iteration))
     if not draft.kind.needs_aggregator:
@@ -382,11 +332,7 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
 
 
 def _describe_latest_checkpoint(draft: PlanBuilder) -> str:
-    """Return the words for what a new aggregator resumes from, such as "the latest checkpoint".
-
-    If newer checkpoints could not be written, the text names the iteration of the last good one, and the
-    iterations that are lost.
-    """
+    """Say what a new aggregator resumes from, and which iterations are lost if later saves failed."""
     last = draft.last_aggregator_status or draft.status.progress
     if last is None or last.checkpoint_iteration is None:
         return "the beginning, as no checkpoint was reported"

@@ -11,14 +11,11 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import Replica, SendDesired
 
 RESEND_SECONDS = 2.0
-"""The pause before an unacknowledged desired state is sent to the aggregator again. It needs a timer, because
-a lost request triggers no reconcile."""
+"""The pause before the desired state is sent again. A lost request triggers no reconcile."""
 WAITING_SECONDS = 60.0
-"""The longest time for which pending pods hold up training before the aggregator is told so. Once told, it
-does not fail the job for the missing workers."""
+"""The longest delay before the aggregator is told of pending pods, so that it does not fail the job."""
 _WAITING_DEADLINE_SHARE: Final = 0.25
-"""The fraction of `belowQuorum.deadlineSeconds` after which, at the latest, the aggregator is told that the
-job waits for pending pods. That is well before it would fail the job for the missing workers."""
+"""The same as a share of `belowQuorum.deadlineSeconds`, so that it is told well before that."""
 _UNREACHABLE: Final = "node.kubernetes.io/unreachable"
 """The taint of a node whose kubelet has stopped reporting to the API server."""
 
@@ -54,10 +51,7 @@ def _shards_must_change(draft: PlanBuilder) -> bool:
 
 
 def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
-    """Return the settings to send to a running aggregator after the spec was edited.
-
-    The result is None if they have not been edited since it started.
-    """
+    """Return the live settings, if they have been edited since the aggregator started."""
     agg = draft.aggregator
     current = draft.status.desired
     sent = current.settings if draft.has_responded and current is not None else None
@@ -69,10 +63,7 @@ def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
 
 
 def _termination_notice(draft: PlanBuilder) -> str:
-    """Return the node taints that threaten the training state, as a text for the aggregator.
-
-    The aggregator writes a checkpoint whenever this text changes to a new notice. It is empty if no state is
-    at risk.
+    """Return the taints that threaten the training state, upon which the aggregator writes a checkpoint.
 
     Waiting for SIGTERM is not enough, as it may never come: Karpenter does not evict a `do-not-disrupt` pod,
     even from a spot node, a PodDisruptionBudget protects the shards, and an unreachable kubelet sends none.
@@ -92,11 +83,7 @@ def _taint_of(replica: Replica) -> str:
 
 
 def _copies_of_state(draft: PlanBuilder) -> list[list[Replica]]:
-    """Return, for each piece of the training state, the replicas that hold a copy of it.
-
-    The first list has only the aggregator, if it exists. One more list follows for each part of a sharded
-    model, with the shards that hold that part.
-    """
+    """Return the holders of each piece of the training state: the aggregator, and each part's shards."""
     aggregator = draft.replicas.get(draft.aggregator_id)
     copies = [[] if aggregator is None else [aggregator]]
     shards = [shard for shard in draft.running_replicas("shard") if draft.may_hold_state(shard.id)]
@@ -112,11 +99,7 @@ def is_removed_without_sigterm(replica: Replica) -> bool:
 
 
 def is_asked_to_leave(draft: PlanBuilder) -> bool:
-    """Whether the aggregator must be asked to save and exit, because no SIGTERM will tell it to.
-
-    That is so if its pod is being deleted on a node that is unreachable or gone, provided that it still
-    responds and writes durable checkpoints.
-    """
+    """Whether the aggregator must be asked to save and exit, because its node can send no SIGTERM."""
     agg = draft.aggregator
     replica = draft.replicas.get(draft.aggregator_id)
     if agg is None or replica is None:
@@ -126,12 +109,7 @@ def is_asked_to_leave(draft: PlanBuilder) -> bool:
 
 
 def _check_pending_pods(draft: PlanBuilder) -> bool:
-    """Return whether to tell the aggregator that training waits for pending pods.
-
-    `pendingDeadlineSeconds` then applies instead of `belowQuorum.deadlineSeconds`, the time limit for having
-    too few workers. The answer becomes true only after a delay, for whose end a reconcile is scheduled,
-    because every pod is pending briefly and each change costs an API write.
-    """
+    """Return whether to tell the aggregator of pending pods, so that `pendingDeadlineSeconds` applies."""
     agg = draft.aggregator
     since = draft.status.pending_since
     current = draft.status.desired
@@ -139,6 +117,7 @@ def _check_pending_pods(draft: PlanBuilder) -> bool:
         return draft.has_responded and current is not None and current.waiting
     if since is None or not draft.kind.cannot_train(draft) or not list_pending(draft):
         return False
+    # Every pod is pending briefly, and each change costs an API write.
     delay = min(
         WAITING_SECONDS, _WAITING_DEADLINE_SHARE * draft.spec.aggregation.below_quorum.deadline_seconds
     )
@@ -146,11 +125,7 @@ def _check_pending_pods(draft: PlanBuilder) -> bool:
 
 
 def request_shutdown(draft: PlanBuilder, *, suspend: bool = False, stop: bool = False) -> None:
-    """Ask the aggregator to shut down, without changing its list of workers.
-
-    `suspend` is for a job that is being suspended. With `stop`, the aggregator saves, tells the workers to
-    exit and exits itself, as after Ctrl-C. A flag that is already set stays set.
-    """
+    """Ask the aggregator to suspend or, with `stop`, to save and exit. A flag that is set stays set."""
     old = draft.status.desired
     if old is not None:
         wanted = structs.replace(
@@ -160,19 +135,13 @@ def request_shutdown(draft: PlanBuilder, *, suspend: bool = False, stop: bool = 
 
 
 def report_outcome(draft: PlanBuilder, outcome: JobOutcome | None) -> None:
-    """Put a DDP job's success or failure into the desired state that is sent to its aggregator.
-
-    None clears the outcome, for a job that resumes.
-    """
+    """Tell a DDP job's aggregator of the job's outcome. None clears it, for a job that resumes."""
     if draft.status.desired is not None:
         _set_desired(draft, structs.replace(draft.status.desired, outcome=outcome))
 
 
 def pass_on_progress(draft: PlanBuilder) -> None:
-    """Tell a DDP job's new aggregator how many iterations and examples its predecessor had counted.
-
-    It has no checkpoint from which to learn that.
-    """
+    """Tell a DDP job's new aggregator its predecessor's counts, as it has no checkpoint to read them from."""
     progress = draft.status.progress
     desired = draft.status.desired
     if progress is not None and desired is not None and not draft.has_responded:
@@ -180,10 +149,7 @@ def pass_on_progress(draft: PlanBuilder) -> None:
 
 
 def bump_generation(draft: PlanBuilder) -> None:
-    """Raise the generation of the aggregator's desired state without changing its content.
-
-    Any aggregator status that acknowledges the new generation is then known to be newer than this reconcile.
-    """
+    """Raise the generation, so that a status that acknowledges it is known to be newer than this plan."""
     if (old := draft.status.desired) is not None:
         draft.update(desired=structs.replace(old, generation=old.generation + 1))
 
@@ -207,10 +173,7 @@ def send_desired(draft: PlanBuilder) -> None:
 
 
 def _set_desired(draft: PlanBuilder, wanted: Desired) -> None:
-    """Store the desired state for the aggregator.
-
-    It gets a new generation if its content or the operator's leader election term has changed.
-    """
+    """Store the desired state, with a new generation if its content or the operator's term has changed."""
     old = draft.status.desired
     term = draft.observed.term
     if old is None:

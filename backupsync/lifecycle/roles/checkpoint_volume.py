@@ -15,11 +15,7 @@ _OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecu
 
 
 def record_volume_holder(draft: PlanBuilder) -> None:
-    """Record in the status the unreachable node of a replaced aggregator.
-
-    The checkpoint volume may still be attached to the node, which would explain why the new aggregator does
-    not start. The record is cleared once that runs.
-    """
+    """Record the unreachable node of a replaced aggregator, until the new one runs."""
     replaced = (pod for pod in draft.running_replicas("aggregator") if pod.id != draft.aggregator_id)
     node = next((pod.node for pod in replaced if not pod.node_ready), "")
     holder = draft.status.volume_holder
@@ -30,11 +26,7 @@ def record_volume_holder(draft: PlanBuilder) -> None:
 
 
 def describe_held_volume(draft: PlanBuilder, replica: Replica) -> str:
-    """Say which unreachable node still has the pending pod `replica`'s volume, and how it gets released.
-
-    The node is read from the status in `draft`, the plan that this reconcile is building. The result is empty
-    if no such node holds the volume.
-    """
+    """Say which unreachable node still has a pending pod's volume, if any, and how it gets released."""
     holder = draft.status.volume_holder
     if holder is None or replica.id.role != "aggregator" or replica.reason != FAILED_ATTACH:
         return ""

@@ -19,33 +19,22 @@ from backupsync.spec import suggestions
 from backupsync.spec.pods import gpus_in
 
 _MAX_NODES: Final = 32
-"""The most nodes without a usable GPU that are remembered, to bound the size of the status and of each
-pod."""
+"""This bounds the size of the status and of each pod."""
 
 
 def has_unusable_gpu(replica: Replica) -> bool:
-    """Whether a replica exited because it cannot use its GPU.
-
-    The termination message must say so too, because a script may use the same exit code.
-    """
+    """Whether a replica exited for its GPU. The message must say so too, as a script may use that code."""
     return replica.exit_code == Exit.NO_GPU and Fact.GPU_UNUSABLE in replica.facts
 
 
 def may_lack_gpu_group(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether a replica may have been denied access to its GPU because its pod template lacks a group ID.
-
-    The template is ruled out once the job has trained.
-    """
+    """Whether a replica may have been denied its GPU because its pod template lacks a group ID."""
     return has_unusable_gpu(replica) and Fact.GPU_ACCESS_DENIED in replica.facts and not draft.status.begun
 
 
 def record_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
-    """Record the node and the error of a replica that cannot use its GPU, and warn once for each node.
-
-    Later pods avoid that node. If the pod was denied permission to open the GPU, the node is blamed the first
-    time, as it may have other group IDs than the rest. A repeated denial before the job has trained is blamed
-    on the pod template, so its node is not recorded.
-    """
+    """Record the node and the error of a replica that cannot use its GPU, and warn once for each node."""
+    # The first denial is blamed on the node, which may have other group IDs than the rest.
     was_denied_before = Fact.GPU_ACCESS_DENIED in facts_in(draft.status.gpu_problem)
     is_template_fault = was_denied_before and may_lack_gpu_group(draft, replica)
     where = f"pod {replica.pod} on node {replica.node}"
@@ -59,10 +48,7 @@ def record_unusable_gpu(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
-    """Fail the job if too few workers for training remain that may still get a usable GPU.
-
-    A rank is given up once it has found no usable GPU more often than `backoffLimit` allows.
-    """
+    """Fail the job if too many ranks have found no usable GPU within `backoffLimit`."""
     aggregation = draft.spec.aggregation
     needed = draft.required_workers
     lacking = sum(_is_out_of_retries(draft, m) for m in draft.status.members if not m.candidate)
@@ -77,19 +63,13 @@ def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
 
 
 def _is_out_of_retries(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a rank has found no usable GPU more often than backoffLimit allows.
-
-    It is false while the rank's current worker is running, as that one may have found a usable GPU.
-    """
+    """Whether a rank has found no usable GPU within backoffLimit. One that runs now may have."""
     failures = draft.history(member.rank).gpu_failures
     return failures > draft.spec.run_policy.backoff_limit and not draft.is_running(member.id)
 
 
 def describe_missing_gpus(draft: PlanBuilder) -> str:
-    """Return the job's latest error about an unusable GPU, or an empty string if it is resolved.
-
-    It is resolved once every worker that could not use its GPU, or its successor, has trained since.
-    """
+    """Return the latest error about an unusable GPU, until every rank that had one has trained."""
     histories = [draft.history(member.rank) for member in draft.status.members]
     return draft.status.gpu_problem if any(history.gpu_failures for history in histories) else ""
 
@@ -101,11 +81,8 @@ def warn_of_idle_gpus(draft: PlanBuilder) -> None:
 
 
 def _warn_of_spread_under_karpenter(draft: PlanBuilder) -> None:
-    """Warn once that Karpenter may start a machine for each GPU worker, due to their default topology spread.
-
-    The warning is kept in the status even while no worker is on a Karpenter node. Otherwise its event could
-    be repeated after each lost node.
-    """
+    """Warn once that Karpenter may start a machine for each GPU worker, due to their default spread."""
+    # The warning stays while no worker is on such a node, or each lost node could repeat the event.
     if not draft.observed.spreads_gpu_workers:
         draft.remove_remark(reasons.SPREAD_ADDS_NODES)
     elif draft.observed.workers_on_karpenter:
@@ -130,10 +107,7 @@ def _warn_of_single_process(draft: PlanBuilder) -> None:
 
 
 def warn_of_shared_nodes(draft: PlanBuilder) -> None:
-    """Warn while GPU workers of a DDP job share a node, as NCCL then connects them through the network.
-
-    The check is made only once all workers are scheduled.
-    """
+    """Warn while GPU workers of a DDP job share a node, as NCCL then connects them through the network."""
     workers = [draft.replicas.get(member.id) for member in draft.status.members]
     nodes = Counter(worker.node if worker else "" for worker in workers)
     if not nodes or "" in nodes:

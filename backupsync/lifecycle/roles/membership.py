@@ -26,11 +26,7 @@ from backupsync.stragglers.remediation_history import suspect_nodes
 
 
 def with_candidate(status: JobStatus, rank: int, avoid: tuple[str, ...] = ()) -> JobStatus:
-    """Return `status` with a replacement for worker `rank`, which starts while the old one still runs.
-
-    `avoid` names the nodes that its pod should avoid. The status is unchanged if the rank already has a
-    replacement. Raises ValueError if the rank has no worker.
-    """
+    """Add a candidate for worker `rank`, unless it has one. Raises ValueError if the rank has no worker."""
     intents = [m for m in status.members if m.rank == rank]
     if not any(not m.candidate for m in intents):
         ranks = sorted({m.rank for m in status.members})
@@ -46,10 +42,7 @@ def with_candidate(status: JobStatus, rank: int, avoid: tuple[str, ...] = ()) ->
 
 
 def with_restart(status: JobStatus, rank: int, start: int) -> JobStatus:
-    """Return `status` with a request that the process of worker `rank` restart in place.
-
-    `start` is the number of its in-place restarts so far. Raises ValueError if the rank has no worker.
-    """
+    """Request a restart of a worker that has had `start` of them. Raises ValueError if there is none."""
     member = next((m for m in status.members if m.rank == rank and not m.candidate), None)
     if member is None:
         raise ValueError(f"rank {rank} has no worker to restart")
@@ -60,21 +53,14 @@ def with_restart(status: JobStatus, rank: int, start: int) -> JobStatus:
 
 
 def allocate_attempt(draft: PlanBuilder, rank: int) -> MemberIntent:
-    """Return a new worker for `rank`, with the next attempt number, and record that number as used.
-
-    The number tells a rank's successive workers apart. The caller adds the worker to `status.members`.
-    """
+    """Return the next attempt of a worker. The caller adds it to `status.members`."""
     attempt = draft.next_attempt(rank, "worker")
     draft.update_history(rank, attempts=attempt, commits_seen=0, lost_since=None, left_since=None)
     return MemberIntent(rank=rank, attempt=attempt)
 
 
 def replace_worker(draft: PlanBuilder, member: MemberIntent) -> MemberIntent:
-    """Replace a worker in the status, and return its successor.
-
-    That is the replacement that was already started beside it, if there is one, and otherwise a new worker of
-    the same rank, which is yet to be started.
-    """
+    """Replace a worker in the status, by its candidate if it has one, and return the successor."""
     candidate = next((m for m in draft.status.members if m.rank == member.rank and m.candidate), None)
     if candidate is None:
         successor = structs.replace(allocate_attempt(draft, member.rank), avoid=nodes_to_avoid(draft, member))
@@ -87,10 +73,7 @@ def replace_worker(draft: PlanBuilder, member: MemberIntent) -> MemberIntent:
 
 
 def give_way(draft: PlanBuilder, spare: MemberIntent, why: str) -> None:
-    """Stop a worker that training can do without, so that a pod of another role gets its room or quota.
-
-    `why` completes the event's message "... is stopped because".
-    """
+    """Stop a spare worker for another role's pod. `why` completes "... is stopped because"."""
     if spare.candidate:
         draft.replace_member(spare)
     else:
@@ -101,11 +84,7 @@ def give_way(draft: PlanBuilder, spare: MemberIntent, why: str) -> None:
 
 
 def nodes_to_avoid(draft: PlanBuilder, member: MemberIntent) -> tuple[str, ...]:
-    """Return the nodes that the pod that replaces the worker `member` should avoid.
-
-    They are the worker's own node if it is a straggler, the nodes of recent crashes, and those that are
-    suspected of being slow or faulty.
-    """
+    """Return the nodes that a worker's successor should avoid, including its own if it is a straggler."""
     if not draft.observed.uses_pods:
         return ()
     history = draft.status.stragglers
@@ -137,10 +116,7 @@ def fill_ranks(draft: PlanBuilder) -> None:
 
 
 def promote_candidates(draft: PlanBuilder) -> None:
-    """Make each replacement that has taken over from a worker the current worker of its rank.
-
-    The aggregator lets a replacement take over after its first complete gradient.
-    """
+    """Promote each candidate that has taken over, which it does after its first complete gradient."""
     if draft.aggregator is None:
         return
     for candidate in [m for m in draft.status.members if m.candidate]:
@@ -162,10 +138,7 @@ def promote(draft: PlanBuilder, old: MemberIntent) -> None:
 
 
 def clear_finished_restarts(draft: PlanBuilder) -> None:
-    """Remove from the status the requests to restart a worker in place that are done or obsolete.
-
-    A request is obsolete if its worker no longer belongs to the job.
-    """
+    """Remove from the status the requests to restart a worker in place that are done or obsolete."""
     agg = draft.aggregator
     starts = {} if agg is None else {(m.rank, m.attempt): m.start for m in agg.members}
     members = {(m.rank, m.attempt) for m in draft.status.members}
@@ -200,12 +173,7 @@ def start_missing(draft: PlanBuilder) -> None:
 
 
 def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
-    """Return the shards that training needs, but that exceed a ResourceQuota or fit on no node.
-
-    A backup worker may have taken their room. The list is empty unless the operator puts the shards on the
-    workers' nodes, which it does not if a pod template, a queue or a gang scheduler places them. No worker
-    gives way to default shards.
-    """
+    """Return the shards that training needs, but whose room or quota a backup worker may have taken."""
     if has_default_shards(draft.job):
         return []
     if not draft.observed.shards_follow_workers or (draft.aggregator is None and draft.has_responded):
@@ -225,19 +193,12 @@ def finds_nodes_full(pod: Replica) -> bool:
 
 
 def _all_workers_have_nodes(draft: PlanBuilder) -> bool:
-    """Whether every worker pod has been scheduled.
-
-    If so, a scheduling gate on a shard comes from a queue that admits single pods, and not from gang
-    scheduling.
-    """
+    """Whether all workers are scheduled, so that a shard's gate is a queue's and not a gang scheduler's."""
     return all(pod.node for pod in draft.running_replicas("worker"))
 
 
 def wait_for_backoff(draft: PlanBuilder, replica: ReplicaId) -> bool:
-    """Return whether a replica must still wait for its restart backoff.
-
-    If so, note that in the plan, and schedule a reconcile for the end of the backoff.
-    """
+    """Return whether a replica must still wait for its backoff, and schedule a reconcile for its end."""
     history = draft.history(replica.rank, replica.role)
     if not draft.wait_until(history.retry_at):
         return False
@@ -247,10 +208,7 @@ def wait_for_backoff(draft: PlanBuilder, replica: ReplicaId) -> bool:
 
 
 def aggregator_comes_first(draft: PlanBuilder) -> bool:
-    """Whether other pods must not start yet, because the aggregator's pod is being replaced.
-
-    A pod that is started now could take the quota that the new aggregator needs.
-    """
+    """Whether other pods must wait, because they could take the quota that the next aggregator needs."""
     if not draft.observed.uses_pods:
         return False
     replica = draft.replicas.get(draft.aggregator_id)
@@ -260,10 +218,7 @@ def aggregator_comes_first(draft: PlanBuilder) -> bool:
 
 
 def stop_unwanted(draft: PlanBuilder) -> None:
-    """Stop the workers that have been replaced, or removed by scaling down.
-
-    One that was scaled away keeps running until the aggregator has removed it from its list of workers.
-    """
+    """Stop the workers that were replaced, or were scaled away and have left the aggregator's list."""
     wanted = {member.id for member in draft.status.members}
     for replica in draft.running_replicas("worker"):
         if replica.id in wanted:

@@ -21,16 +21,12 @@ from backupsync.lifecycle.types.replica_messages import Fact, without_preemption
 from backupsync.stragglers.surges import follow_ups_in_progress
 
 _MAX_LISTED = 3
-"""Maximum number of pods or reasons that a message lists."""
 _RETRIED_REASONS: Final = (FAILED_ATTACH, "FailedCreatePodSandBox", "NetworkNotReady", "Unhealthy")
-"""The reasons of pod warning events that are common on a new or busy node, and that the kubelet's retries
-usually resolve."""
+"""Warnings that are common on a new or busy node, and that the kubelet's retries usually resolve."""
 TRANSIENT_REASONS: Final = (reasons.STILL_THERE, reasons.CLAIM_ENDING)
-"""The reasons that the operator gives when it cannot create an object yet, because an old one of that name is
-still being deleted."""
+"""The operator's reasons for an object whose predecessor of that name is still being deleted."""
 SETTLING_SECONDS: Final = 30.0
-"""How long a pod may be pending for a usually transient reason, such as an unbound PVC, before that reason is
-reported."""
+"""How long a usually transient reason, such as an unbound PVC, goes unreported."""
 SLOW_REASONS: Final = (reasons.INITIALIZING, reasons.PULLING)
 """Reasons of a pod that may only be slow: an init container is running, or an image is being pulled."""
 _SIDECAR: Final = reasons.SIDECAR_NOT_RUNNING
@@ -40,9 +36,7 @@ _NO_CLASS: Final = (
 )
 _HOST_PORTS: Final = "with hostNetwork, pods use the node's ports, so each node fits only"
 OVER_QUOTA_SECONDS = 20.0
-"""How long a ResourceQuota must have refused one of a job's pods other than a worker, such as the aggregator,
-before a worker that training can do without is stopped to free quota. The same pause precedes each further
-stop."""
+"""How long a ResourceQuota must refuse the aggregator or a shard before each stop of a spare worker."""
 
 
 class PendingPod(NamedTuple):
@@ -66,10 +60,7 @@ class PendingPod(NamedTuple):
 
 
 def list_pending(draft: PlanBuilder) -> list[PendingPod]:
-    """Return the replicas that have not started, and the objects that the API server has rejected.
-
-    Those with a known reason come before those that are starting normally.
-    """
+    """Return the replicas that have not started and the rejected objects, those with a reason first."""
     return _by_severity(_hide_transient_reason(draft, pod) for pod in _not_started(draft))
 
 
@@ -108,7 +99,6 @@ def _not_started(draft: PlanBuilder) -> list[PendingPod]:
 
 
 def _straggler_replacements(draft: PlanBuilder) -> set[ReplicaId]:
-    """Return the IDs of the new pods that replace slow workers under the straggler rule BreakEven."""
     slow_attempts = {f.rank: f.attempt for f in follow_ups_in_progress(draft.status.stragglers)}
     return {m.id for m in draft.status.members if m.id.attempt > slow_attempts.get(m.rank, m.id.attempt)}
 
@@ -133,11 +123,7 @@ def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
 
 
 def _hide_transient_reason(draft: PlanBuilder, pod: PendingPod) -> PendingPod:
-    """Return a pending pod without its reason, if a healthy start can also have that reason at first.
-
-    An example is a PVC that is not bound yet. The reason is hidden only for `SETTLING_SECONDS`, by the time
-    and the job's status in `draft`, the current reconcile's plan.
-    """
+    """Hide a reason that a healthy start can also have, such as an unbound PVC, for `SETTLING_SECONDS`."""
     since = draft.now if draft.status.pending_since is None else draft.status.pending_since
     since = min(since, pod.created or since)  # a backup worker can be pending while training runs
     if not _is_usual(pod) or not draft.wait_until(since + SETTLING_SECONDS):
@@ -154,10 +140,7 @@ def _is_usual(pod: PendingPod) -> bool:
 
 
 def describe_pending(pending: list[PendingPod]) -> str:
-    """Describe the pending replicas in one line, grouping those with the same reason and message.
-
-    Those that are starting normally are mentioned only if no replica has a reason to report.
-    """
+    """Describe the pending replicas in one line. Those that start normally appear only if all do."""
     reported = [pod for pod in pending if pod.reason]
     if not reported:
         return _describe_starting(pending)
@@ -171,7 +154,6 @@ def describe_pending(pending: list[PendingPod]) -> str:
 
 
 def _describe_starting(starting: list[PendingPod]) -> str:
-    """Describe pods that have no reason to be pending other than their normal start."""
     if not starting:
         return ""
     text = "1 pod is starting" if len(starting) == 1 else f"{len(starting)} pods are starting"
@@ -194,10 +176,7 @@ def describe_sidecars(draft: PlanBuilder) -> str:
 
 
 def watch_pending(draft: PlanBuilder) -> None:
-    """Report why pods are pending, and fail the job once `pendingDeadlineSeconds` has passed.
-
-    That deadline runs only while training waits for the pods.
-    """
+    """Report why pods are pending, and fail the job once training has waited `pendingDeadlineSeconds`."""
     if not draft.observed.uses_pods:
         return
     record_volume_holder(draft)
@@ -229,11 +208,7 @@ def watch_pending(draft: PlanBuilder) -> None:
 
 
 def _seconds_to_begin_with_fewer(draft: PlanBuilder) -> float:
-    """Return the seconds to add to `pendingDeadlineSeconds` if the job may begin with fewer than N workers.
-
-    Such a job first waits `belowQuorum.deadlineSeconds` for all N, and only then creates its parameter server
-    shards. For any other job, the result is 0.
-    """
+    """Return the extra pending time of a job that waits for N workers before it creates its shards."""
     if not draft.may_redistribute:
         return 0.0
     aggregation = draft.spec.aggregation
@@ -245,29 +220,18 @@ def _seconds_to_begin_with_fewer(draft: PlanBuilder) -> float:
 
 
 def may_be_rejected(draft: PlanBuilder) -> bool:
-    """Whether a pod is missing, and the newly started operator has not yet tried to create it.
-
-    The API server may have rejected that pod before the operator started.
-    """
+    """Whether a pod is missing that the API server may have rejected before this operator started."""
     return draft.observed.untried and any(id_ not in draft.replicas for id_ in draft.intended())
 
 
 def below_quorum(draft: PlanBuilder) -> bool:
-    """Whether training lacks workers: fewer are live than an iteration needs.
-
-    It is also true if the aggregator does not respond, or if only a missing worker can read the remaining
-    data.
-    """
+    """Whether training lacks workers, or the aggregator does not respond."""
     agg = draft.aggregator
     return agg is None or awaits_data_shard(draft) or agg.live_workers < draft.quorum
 
 
 def awaits_data_shard(draft: PlanBuilder) -> bool:
-    """Whether training waits for one missing worker, although enough workers are live.
-
-    The remaining data is then in that worker's part of a streamed dataset, which no other worker can take
-    over. `draft` is the current reconcile's plan, which has the aggregator's status.
-    """
+    """Whether enough workers are live, but only a missing one can read the remaining data."""
     agg = draft.aggregator
     return agg is not None and agg.reason == reasons.BELOW_QUORUM and agg.live_workers >= draft.quorum
 
@@ -310,10 +274,7 @@ def aggregator_over_quota(rejection: Rejection) -> bool:
 
 
 def free_quota_for_aggregator(draft: PlanBuilder) -> None:
-    """Stop workers to free quota if a ResourceQuota rejects the pod of the aggregator or of a shard.
-
-    Only workers that training can do without are stopped, one at a time.
-    """
+    """Stop spare workers, one at a time, while a ResourceQuota rejects the aggregator or a shard."""
     since = draft.status.pending_since
     refused = {rejection.replica for rejection in filter(aggregator_over_quota, draft.observed.rejections)}
     needed = [id_ for id_ in draft.needed() if id_ in refused and id_ not in draft.replicas]

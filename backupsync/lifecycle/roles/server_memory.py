@@ -17,11 +17,7 @@ _POD_NAMES: Final = {"aggregator": "the aggregator", "shard": "a shard"}
 
 
 def check_server_memory(draft: PlanBuilder) -> None:
-    """Record the aggregator's estimate of the memory that it and the shards need.
-
-    Warn while the pod of the aggregator or of a shard has less memory than that, unless the model adds very
-    little to their base memory.
-    """
+    """Record the aggregator's estimate of memory, and warn while its pod or a shard's has less."""
     needs = _reported_needs(draft)
     if needs is None:
         return
@@ -36,10 +32,7 @@ def check_server_memory(draft: PlanBuilder) -> None:
 
 
 def describe_server_exit(draft: PlanBuilder, replica: Replica) -> str:
-    """Describe the exit of an aggregator or a shard, and how much memory to give it if it ran out.
-
-    The advice uses the estimate of memory needs in the job's status, which `draft` holds.
-    """
+    """Describe the exit of an aggregator or a shard, and how much memory to give it if it ran out."""
     needs = draft.status.memory_needs
     if needs is None or not draft.observed.uses_pods or not was_killed_for_memory(replica):
         return describe_exit(replica)
@@ -70,10 +63,7 @@ def was_killed_for_memory(replica: Replica) -> bool:
 
 
 def _reported_needs(draft: PlanBuilder) -> MemoryNeeds | None:
-    """Return the aggregator's estimate of the memory that it and the shards need, or None.
-
-    If the aggregator was killed before its status was read, the estimate comes from its termination message.
-    """
+    """Return the aggregator's estimate, from its termination message if it was killed before a poll."""
     status = draft.last_aggregator_status
     if status is not None and status.memory_needs is not None:
         return status.memory_needs
@@ -102,10 +92,7 @@ def _remedy(needs: MemoryNeeds) -> str:
 
 
 def _set_warning(draft: PlanBuilder, warning: Remark | None) -> None:
-    """Store the warning about too little memory in the status, or remove it if `warning` is None.
-
-    An event is emitted only if the recommended values are new.
-    """
+    """Store or remove the warning. An event is emitted only if the recommended values are new."""
     remarks = draft.status.remarks
     if warning is None:
         draft.remove_remark(reasons.MEMORY_TOO_LOW)

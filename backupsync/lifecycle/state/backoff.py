@@ -12,44 +12,30 @@ from backupsync.moves import RESTART_BACKOFF
 
 POD_SECONDS = 10.0
 POD_CAP_SECONDS = 300.0
-"""The longest delay before a crashed pod is replaced. Pods back off like those of a Kubernetes Job, since
-each start costs work for the scheduler, the kubelet and the registry."""
+"""Pods back off like a Kubernetes Job's, since each start burdens the scheduler, kubelet and registry."""
 RESET_SECONDS = 600.0
 RESET_GRADIENTS = 10
-"""The gradients that a replica must complete, besides training for `RESET_SECONDS`, before its crash count is
-reset. One is not enough, because a program may crash after each."""
+"""The gradients that a reset of the crash count needs. One is too few: a program may crash after each."""
 RESET_RULE = f"{RESET_SECONDS / 60:g} minutes of training with at least {RESET_GRADIENTS} gradients"
 FailureKind = Literal["crash", "loss", "eviction"]
-"""The kind of a replica's failure. Only a "crash" counts against `backoffLimit`. A "loss" is any disruption
-other than an eviction, such as a deleted pod or a lost node."""
+"""Only a "crash" counts against `backoffLimit`. A "loss" is any disruption other than an eviction."""
 _RANK = attrgetter("rank")
 
 
 def restart_delay(crashes: int, losses: int, *, pods: bool) -> float:
-    """Return the seconds before a restart, after so many crashes and disruptions (`losses`).
-
-    For pods, successive crashes without disruptions give 0, 10, 20, 40 and so on, up to 300.
-    """
+    """Return the seconds before a restart. For pods, crashes alone give 0, 10, 20, 40 and so on, to 300."""
     delay = RESTART_BACKOFF.after_tries(crashes + losses)
     pod_backoff = RESTART_BACKOFF._replace(first_seconds=POD_SECONDS, longest_seconds=POD_CAP_SECONDS)
     return max(delay, pod_backoff.after_tries(crashes)) if pods else delay
 
 
 def delay_after(history: RankHistory, *, pods: bool) -> float:
-    """Return the seconds before a replica with this failure history is restarted.
-
-    Failures to start delay it as crashes do, even if they are not counted as crashes. `pods` selects the
-    backoff for pods, which is longer than that for local processes.
-    """
+    """Return the seconds before a restart. Failures to start delay it as crashes do."""
     return restart_delay(max(history.crashes, history.start_failures), history.losses, pods=pods)
 
 
 def count_progress(history: RankHistory, now: float, gradients: int) -> RankHistory:
-    """Return the failure history of a replica that is training at the time `now`, with due resets made.
-
-    The count of disruptions is reset at once. That of crashes is reset after `RESET_SECONDS` of training, if
-    `gradients`, the number since the last crash, has reached `RESET_GRADIENTS`.
-    """
+    """Make the resets that are due for a training replica, which has had `gradients` since its last crash."""
     since = now if history.trained_since is None else history.trained_since
     if history.crashes and (now < since + RESET_SECONDS or gradients < RESET_GRADIENTS):
         return structs.replace(history, losses=0, trained_since=since)
@@ -102,10 +88,7 @@ def map_histories(status: JobStatus, change: Callable[[RankHistory], RankHistory
 
 
 def count_failure(history: RankHistory, kind: FailureKind, now: float, *, pods: bool) -> RankHistory:
-    """Return a replica's failure history with one more failure, and the backoff before its next start.
-
-    `pods` selects the backoff for pods, which is longer than that for local processes.
-    """
+    """Return the history with one more failure, and the backoff before the next start."""
     if kind == "crash":
         history = structs.replace(
             history,
@@ -122,10 +105,7 @@ def count_failure(history: RankHistory, kind: FailureKind, now: float, *, pods: 
 
 
 def reset_backoff(history: RankHistory) -> RankHistory:
-    """Return a replica's failure history without its restart delay and its counts of recent failures.
-
-    The totals over the job's lifetime are kept.
-    """
+    """Clear the restart delay and the counts of recent failures, and keep the totals."""
     return structs.replace(
         history,
         crashes=0,

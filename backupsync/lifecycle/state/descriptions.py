@@ -14,19 +14,16 @@ from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 from backupsync.spec.suggestions import MORE_SHARDS
 
 MESSAGE_LIMIT = 2000
-"""The number of characters from the end of a replica's termination message that an event or a failure message
-quotes."""
+"""How many characters from the end of a termination message an event or a failure quotes."""
 _CAUSE_LENGTH: Final = 300
-"""The most characters of a failure's cause that the job's status keeps. That is enough for a failure with its
-remedy, such as the memory limit to raise."""
+"""What the status keeps of a failure's cause. It is enough for the cause and its remedy."""
 SMALLER_BATCH: Final = "lower spec.training.batchSize, raise spec.training.accumulate"
 SMALLER_SCRIPT_BATCH: Final = "lower the script's batch size"
 _MEMORY_ADVICE: Final = {
     "aggregator": "",
     "shard": MORE_SHARDS,
 }
-"""Advice on how to lower the memory use of each role other than the workers, for out-of-memory messages. The
-aggregator has none, as the batch size does not affect it."""
+"""How other roles can use less memory. The aggregator cannot, as the batch size does not affect it."""
 SAVE_AND_EXIT: Final = "write a checkpoint and tell the workers to exit"
 
 
@@ -38,10 +35,7 @@ def name_of(replica: ReplicaId) -> str:
 
 
 def truncate_middle(text: str, longest: int) -> str:
-    """Cut the middle out of `text`, so that it fits in `longest` characters.
-
-    Both ends are kept, because a failure message names the replica first and the cause last.
-    """
+    """Cut the middle out of `text`, because a failure names the replica first and the cause last."""
     if len(text) <= longest:
         return text
     first_line, _, rest = text.partition("\n")
@@ -60,11 +54,8 @@ def truncate_middle(text: str, longest: int) -> str:
 
 
 def summarize_cause(message: str) -> str:
-    """Shorten a failure's message to its first and last line, to fit in the job's status.
-
-    A single line is cut at its end, because it gives the cause first. A traceback is cut in the middle,
-    because it gives the cause last.
-    """
+    """Shorten a failure's message to its first and last line, to fit in the job's status."""
+    # A traceback gives its cause last, and a single line gives it first.
     cut = truncate_middle if "\n" in message.strip() else shorten
     return cut(first_and_last_line(message), _CAUSE_LENGTH)
 
@@ -85,11 +76,7 @@ def on_node(node: str) -> str:
 
 
 def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
-    """Say why a replica has exited, for an event or a failure message.
-
-    The text is the end of its termination message, with the signal or OOM kill, if any. `memory_advice` is
-    the remedy for a worker that has run out of memory.
-    """
+    """Say why a replica has exited. `memory_advice` is the remedy for a worker that is out of memory."""
     text = replica.message.strip()[-MESSAGE_LIMIT:]
     if replica.container:  # an init container failed, so advice about the program would mislead
         return text if text.startswith(replica.container) else f"{replica.container}: {text}"
@@ -113,10 +100,7 @@ def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
 
 
 def memory_remedy(replica: Replica, worker_advice: str) -> str:
-    """Return advice for a replica that has run out of memory, naming its memory limit if it has one.
-
-    `worker_advice` says how to lower the memory use if the replica is a worker.
-    """
+    """Return advice for a replica that has run out of memory, naming its memory limit if it has one."""
     role = replica.id.role
     more_memory = "give it more memory"
     if limit := replica.memory.limit:
@@ -125,10 +109,7 @@ def memory_remedy(replica: Replica, worker_advice: str) -> str:
 
 
 def location_first(stack: str) -> str:
-    """Return a hung program's stack trace with its last line, which says where it is, repeated at the top.
-
-    Lists of events show only the first line. Any other text is returned unchanged.
-    """
+    """Repeat the last line of a hung program's stack at the top, as lists of events show only that."""
     *before, last = stack.splitlines() or [""]
     return f"{last}\n{stack}" if before and last.startswith(HANG_PREFIX) else stack
 
@@ -136,7 +117,7 @@ def location_first(stack: str) -> str:
 def explain(lines: Iterable[str | Action], shutdown_request: str = SAVE_AND_EXIT) -> tuple[str, ...]:
     """Return the notes and actions of one reconcile as lines of text, in order and without duplicates.
 
-    `shutdown_request` is the wording for what an aggregator does when it is told to suspend or stop.
+    `shutdown_request` says what an aggregator does when it is told to suspend or stop.
     """
     merged: list[str | Action] = []
     for _, group in groupby(lines, _merge_key):
@@ -145,10 +126,7 @@ def explain(lines: Iterable[str | Action], shutdown_request: str = SAVE_AND_EXIT
 
 
 def _merge_key(line: str | Action) -> object:
-    """Return the key by which consecutive notes and actions of a reconcile are merged into one line.
-
-    Starts or stops of workers or shards share a key if they differ only in the rank.
-    """
+    """Return a key that the starts or stops of workers or shards share if only their ranks differ."""
     if isinstance(line, Start | Stop) and line.replica.role in ("shard", "worker"):
         return type(line), line.replica.role, line.replica.attempt, line.reason
     return line
@@ -208,10 +186,7 @@ def _describe_action(line: str | Action, shutdown_request: str) -> str:
 
 
 def can_detect(settings: StragglerSpec, total: int, applied: StragglerRule = StragglerRule.THRESHOLD) -> bool:
-    """Return whether `total` workers are enough for the straggler rule `applied` to find a slow one.
-
-    The rule BreakEven needs one other worker to compare with, and Threshold needs `settings.minimum_peers`.
-    """
+    """Whether `total` workers are enough for the rule `applied` to find a slow one."""
     peers_needed = 1 if applied is StragglerRule.BREAK_EVEN else settings.minimum_peers
     return total > peers_needed
 

@@ -40,7 +40,6 @@ from backupsync.stragglers.surges import abandon
 _ORDER: tuple[type[Action], ...] = (EmitEvent, SendDesired, Stop, Start, Delete)
 _CONDITIONS = get_args(ConditionType)
 ConditionValue = tuple[ConditionStatus, reasons.Reason, str]
-"""The status, the reason and the message of a condition."""
 
 
 def with_condition(
@@ -57,10 +56,9 @@ def with_condition(
 class PlanBuilder:
     """Collects the status, the actions and the explanation of one plan, and answers questions about the job.
 
-    `plan`, the pure function that decides which of a job's pods to start and stop, creates one per call and
-    passes it to every step as `draft`. It never leaves that call, so it needs no lock. `observed` is fixed,
-    whereas each step sees the `status` that the steps before it have written. A "current" replica, such as
-    the current aggregator, is the one that this status names, and its pod may not exist yet.
+    `plan` creates one per call, so it needs no lock. `observed` is fixed, whereas each step sees the `status`
+    that the steps before it have written. A "current" replica, such as the current aggregator, is the one
+    that this status names, and its pod may not exist yet.
     """
 
     def __init__(
@@ -100,11 +98,7 @@ class PlanBuilder:
 
     @property
     def required_workers(self) -> int:
-        """The fewest workers with which training can begin now.
-
-        That is N, or N + b in a DDP job. It can be lower if `belowQuorum.policy` lets the job train with
-        fewer.
-        """
+        """The fewest workers with which training can begin now."""
         aggregation = self.spec.aggregation
         if not self.kind.needs_aggregator:
             return aggregation.total
@@ -120,14 +114,10 @@ class PlanBuilder:
 
     @property
     def first_workers_deadline(self) -> float:
-        """The Unix time until which a new job waits for N workers before it begins with fewer.
-
-        It is 0 once the job has trained, or if it cannot redistribute the work of missing workers. The
-        aggregator cannot time this, because it is restarted whenever a job retries to fit its pods into a
-        ResourceQuota.
-        """
+        """Until when a new job waits for N workers before it begins with fewer; 0 if it does not wait."""
         if self.status.begun or not self.may_redistribute:
             return 0.0
+        # The aggregator cannot time this, because it restarts with every try to fit a ResourceQuota.
         since = self.now if self.status.start_time is None else self.status.start_time
         return since + self.spec.aggregation.below_quorum.deadline_seconds
 
@@ -151,10 +141,7 @@ class PlanBuilder:
 
     @property
     def aggregator(self) -> AggregatorStatus | None:
-        """The current aggregator's status; None if it does not respond.
-
-        A status from an earlier aggregator is ignored.
-        """
+        """The current aggregator's status; None if it does not respond."""
         agg = self.observed.aggregator
         return agg if agg is not None and agg.epoch == self.status.aggregator.attempt else None
 
@@ -173,11 +160,7 @@ class PlanBuilder:
         return self.aggregator
 
     def report_on(self, worker: MemberIntent | ReplicaId) -> MemberStatus | None:
-        """Return what the current aggregator reports about a worker.
-
-        The result is None if the aggregator does not respond, or does not list this very worker. A
-        predecessor or successor with the same rank does not count.
-        """
+        """Return what the current aggregator reports about this very attempt of a worker."""
         return None if self.aggregator is None else self._worker_reports.get((worker.rank, worker.attempt))
 
     def state_of(self, worker: MemberIntent | ReplicaId) -> str:
@@ -231,28 +214,18 @@ class PlanBuilder:
         return replica is not None and replica.phase == "Running"
 
     def intended(self, *, candidates: bool = True) -> list[ReplicaId]:
-        """Return the IDs of all of the job's pods or processes that should exist, according to its status.
-
-        With `candidates=False`, replacements that have not taken over yet are left out.
-        """
+        """Return the replicas that should exist according to the status."""
         shards = (s.id for s in self.status.shards if candidates or not s.candidate)
         workers = (m.id for m in self.status.workers if candidates or not m.candidate)
         return [self.aggregator_id, *shards, *workers]
 
     def needed(self) -> list[ReplicaId]:
-        """Return the IDs of the replicas that should exist and whose absence may hold up training.
-
-        This leaves out replacements that have not taken over. It also leaves out all shards while training
-        could continue without one, because another would take over its weights.
-        """
+        """Return the replicas whose absence may hold up training. Shards with mirrors are not among them."""
         return [id_ for id_ in self.intended(candidates=False) if id_.role != "shard" or not self.fails_over]
 
     @property
     def fails_over(self) -> bool:
-        """Whether the job's shards can take over from each other, and none of the weights are lost.
-
-        It is false while the aggregator does not respond.
-        """
+        """Whether the job's shards can take over from each other, and none of the weights are lost."""
         agg = self.aggregator
         return agg is not None and bool(agg.parts) and agg.reason != SHARD_LOST
 
@@ -273,18 +246,12 @@ class PlanBuilder:
 
     @property
     def aggregator_has_shards(self) -> bool:
-        """Whether the aggregator responds, and has not lost any weights through the loss of a shard.
-
-        It can also be true in a job without shards.
-        """
+        """Whether the aggregator responds, and has lost no part. It can be true without shards too."""
         return self.aggregator is not None and self.aggregator.reason != SHARD_LOST
 
     @property
     def silent_shards(self) -> list[ReplicaId]:
-        """The unresponsive shards for which the current aggregator is holding up training.
-
-        It waits only if one of them has the last copy of a part of the model. Otherwise the list is empty.
-        """
+        """The unresponsive shards that hold up training, because one has the last copy of a part."""
         silence = None if self.aggregator is None else self.aggregator.shard_silence
         if silence is None or silence.has_ended or not self.aggregator_has_shards:
             return []
@@ -301,10 +268,7 @@ class PlanBuilder:
         return [shard.index for shard in self.current_shards if shard.index not in connected]
 
     def may_hold_state(self, shard: ReplicaId) -> bool:
-        """Whether a shard may hold weights or optimizer state that training still uses.
-
-        Removing it could then cost the iterations since the latest checkpoint.
-        """
+        """Whether removing a shard could cost the iterations since the latest checkpoint."""
         if not self.is_running(self.aggregator_id):
             return False
         if self.aggregator is None:
@@ -312,18 +276,12 @@ class PlanBuilder:
         return self.aggregator_has_shards and self.shard_states.get(shard) in ("Live", "Leaving")
 
     def set_shard(self, shard: ShardIntent) -> None:
-        """Add `shard` to the status's list of shards that should exist, or update its entry there.
-
-        A shard and its replacement have the same index, but separate entries.
-        """
+        """Add or update a shard in the status. A shard and its replacement have separate entries."""
         self.remove_shard(shard)
         self.update(shards=tuple(sorted((*self.status.shards, shard), key=lambda s: (s.index, s.attempt))))
 
     def remove_shard(self, shard: ShardIntent) -> None:
-        """Remove `shard` from the status's list of shards that should exist.
-
-        A predecessor or replacement with the same index stays listed.
-        """
+        """Remove this attempt of a shard from the status."""
         self.update(shards=tuple(other for other in self.status.shards if other.id != shard.id))
 
     @takes_fields_of(JobStatus)
@@ -345,11 +303,7 @@ class PlanBuilder:
         self.status = with_history(self.status, rank, role, **changes)
 
     def next_attempt(self, rank: int, role: Role) -> int:
-        """Return an unused attempt number for a new replica of a role's `rank`.
-
-        That number tells a replica from those that it replaces. It is above all that were allocated or are
-        observed.
-        """
+        """Return an attempt above all that were allocated or are observed for a role's `rank`."""
         last = self.aggregator_id.attempt if role == "aggregator" else self.history(rank, role).attempts
         observed = [id_.attempt for id_ in self.replicas if id_.rank == rank and id_.role == role]
         return max([last, *observed]) + 1
@@ -375,10 +329,7 @@ class PlanBuilder:
         self.update(conditions=tuple(c for c in self.status.conditions if c.type != kind))
 
     def warn_once(self, remark: reasons.Remark) -> None:
-        """Add the warning `remark` to the job's status, and emit it as an event.
-
-        Does nothing if the status already has a warning with the same `reason`.
-        """
+        """Add a warning to the status and emit it as an event, unless its reason is there already."""
         if all(earlier.reason != remark.reason for earlier in self.status.remarks):
             self.set_remark(remark)
             self.emit_event("Warning", remark.reason, remark.message)
@@ -421,11 +372,7 @@ class PlanBuilder:
         return any(isinstance(action, Start) and action.replica.role == role for action in self._actions)
 
     def stop(self, replica: Replica, reason: str, grace_seconds: float = STOP_GRACE_SECONDS) -> None:
-        """Plan to stop the pod or process `replica`, unless it is already terminating.
-
-        `reason` goes into the plan's explanation. A pod on a lost node is force-deleted, even if it is
-        terminating.
-        """
+        """Stop a replica unless it is terminating. A pod on a lost node is force-deleted even then."""
         if any(isinstance(a, Stop) and a.replica == replica.id for a in self._actions):
             return
         if replica.node_lost:
@@ -436,11 +383,7 @@ class PlanBuilder:
             self.add_action(Stop(replica.id, reason, grace_seconds))
 
     def stop_sidecars(self, replica: Replica, reason: str) -> None:
-        """Plan to end a pod in which only sidecars still run. `reason` goes into the plan's explanation.
-
-        The pod is kept for its log if its main container has failed, its node is ready, and it is not already
-        terminating. Otherwise it is deleted.
-        """
+        """End a pod in which only sidecars still run. A failed one is kept for its log if possible."""
         has_failed = replica.exit in (ExitKind.RETRYABLE, ExitKind.PERMANENT, ExitKind.OUT_OF_MEMORY)
         if has_failed and replica.node_ready and not replica.stopping:
             self.add_action(Stop(replica.id, reason, STOP_GRACE_SECONDS, keep_pod=True))
@@ -448,10 +391,7 @@ class PlanBuilder:
             self.stop(replica, reason)
 
     def emit_event(self, kind: Literal["Normal", "Warning"], reason: reasons.Reason, message: str) -> None:
-        """Plan to emit a Kubernetes-style event for the job.
-
-        Call this only when something changes, or every reconcile would repeat the event.
-        """
+        """Emit an event. Call this only when something changes, or every reconcile repeats it."""
         self.add_action(EmitEvent(kind, reason, message))
 
     def succeed(self, reason: reasons.Reason, message: str) -> None:
@@ -508,44 +448,33 @@ class SuspensionSteps(NamedTuple):
     announce: Callable[[PlanBuilder, str], None]
     """Emits the event that says that the job is being suspended, given the cause of the suspension."""
     wait: Callable[[PlanBuilder, float], None]
-    """Advances a job's suspension, given the Unix time at which that began. It is called in each reconcile
-    until it calls `finish_suspending`."""
+    """Advances a suspension that began at the given time, until it calls `finish_suspending`."""
     message: str
     """The message of the Suspended condition while the job suspends."""
     allowed: Callable[[PlanBuilder], bool]
-    """Returns whether the job may be suspended, which it may not if it could not resume. The answer is
-    ignored if the user stops the job or a queue evicts it."""
+    """Whether the job could resume. The answer is ignored if the user stops it or a queue evicts it."""
     refusal: Callable[[PlanBuilder], str]
     """Returns why the job's spec does not allow that, with the remedy."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobKind:
-    """The reconcile steps and messages that differ between the two kinds of job.
-
-    The kinds differ in who holds the training state: the aggregator, or the workers of a DDP job. The
-    defaults are for the first kind.
-    """
+    """The steps and messages that differ between the kinds of job. The defaults are a parameter server's."""
 
     reconcile: Callable[[PlanBuilder], None]
-    """Decides, in each reconcile of a job of this kind, which actions finish it, suspend it or keep it
-    training."""
+    """Decides which actions finish the job, suspend it or keep it training."""
     keeps_checkpoints: Callable[[PlanBuilder], bool]
-    """Returns whether training could resume from the checkpoints if the replica that writes them were
-    replaced."""
+    """Whether training could resume if the replica that writes the checkpoints were replaced."""
     cannot_train: Callable[[PlanBuilder], bool]
     """Whether a replica that training needs is missing."""
     readiness: Callable[[PlanBuilder], ConditionValue | None]
-    """Returns the value of the Ready condition for a job that should be training, or None to leave the
-    condition as it is."""
+    """Returns the Ready condition of a job that should be training, or None to leave it as it is."""
     suspension: SuspensionSteps
     needs_aggregator: bool = True
-    """Whether the aggregator holds the training state, so that its failures can fail the job. It is False for
-    a DDP job."""
+    """Whether the aggregator holds the training state, so that its failures can fail the job."""
     # The other fields are parts of messages.
     aggregator_origin: str = ""
-    """The words in the event about a restarted aggregator that say what it resumes from; empty if it
-    resumes from a checkpoint."""
+    """What a restarted aggregator resumes from, in words for its event; empty for a checkpoint."""
     shutdown_request: str = SAVE_AND_EXIT
     download_command: str = "get-model"
 
@@ -556,12 +485,8 @@ class JobKind:
 
 
 def may_redistribute(job: BackupSyncJob, status: JobStatus) -> bool:
-    """Whether a job has the policy Redistribute, and no aggregator has found that it cannot apply.
-
-    So it is true while no aggregator runs, and while a new one still waits for N workers. With the policy by
-    default, a job still waits for its turn under a ResourceQuota. It would otherwise compete for the quota
-    that a running job needs to replace a pod.
-    """
+    """Whether a job has the policy Redistribute, and no aggregator has found that it cannot apply."""
+    # By default, a job must not compete for the quota that a running job needs to replace a pod.
     awaits_turn = status.quota_wait is not None and job.is_default(features.REDISTRIBUTE.path)
     if not job.spec.aggregation.redistributes or awaits_turn:
         return False

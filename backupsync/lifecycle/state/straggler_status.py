@@ -6,21 +6,13 @@ from backupsync.status_fields import AppliedRule
 
 
 def straggler_ranks(status: JobStatus) -> list[int]:
-    """Return the ranks of the job's current workers that are persistently slow.
-
-    The column SLOW in a list of jobs shows their number.
-    """
+    """Return the ranks of the job's current workers that are persistently slow."""
     members = {member.rank for member in status.members}
     return [record.rank for record in status.stragglers.ranks if record.straggler and record.rank in members]
 
 
 def applied_rule(status: JobStatus, mode: StragglerMode) -> AppliedRule | None:
-    """Return the rule by which the job replaces slow workers, for display; None until one has been chosen.
-
-    The rule BreakEven weighs a worker's lost time against the cost of a replacement. For it, the result
-    includes that cost and, unless `mode` is Enforce (which does replace workers), the most time that Enforce
-    would have saved on one slowdown.
-    """
+    """Return the straggler rule for display; None until one has been chosen."""
     choice = status.straggler_rule
     if not choice.reason:
         return None

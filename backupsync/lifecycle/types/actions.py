@@ -17,42 +17,33 @@ DRAIN_SECONDS = 10.0
 
 
 class Start(Struct, frozen=True, tag=True):
-    """A planned action: create a replica's process or pod, unless it is running.
-
-    A local process that has exited with code 75, which asks for a restart, is started again as the same
-    replica, not as a replacement.
-    """
+    """Create a replica unless it is running. A local process that exited with code 75 is started again."""
 
     replica: ReplicaId
     reason: str
 
 
 class Stop(Struct, frozen=True, tag=True):
-    """A planned action: terminate a replica's process or pod, and kill it after a grace period.
-
-    If several plans stop the same replica, the grace period counts from the first of them.
-    """
+    """Terminate a replica, and kill it after a grace period that counts from the first such action."""
 
     replica: ReplicaId
     reason: str
     grace_seconds: float = STOP_GRACE_SECONDS
     force: bool = False
-    """Whether to force-delete the pod, even if it is already terminating. It is set for a pod on a lost node,
-    where no kubelet would confirm the deletion."""
+    """Whether to force-delete the pod, as on a lost node, where no kubelet would confirm the deletion."""
     keep_pod: bool = False
-    """Whether to end only the pod's containers, within the pod's own grace period, and keep the pod for its
-    log."""
+    """Whether to end only the containers, within the pod's own grace period, and keep it for its log."""
 
 
 class SendDesired(Struct, frozen=True, tag=True):
-    """A planned action: send the aggregator the job's complete desired state, such as its workers."""
+    """Send the aggregator the job's complete desired state, such as its workers."""
 
     desired: Desired
     reason: str
 
 
 class EmitEvent(Struct, frozen=True, tag=True):
-    """A planned action: emit an event for the job."""
+    """Emit an event for the job."""
 
     kind: Literal["Normal", "Warning"]
     reason: reasons.Reason
@@ -60,7 +51,7 @@ class EmitEvent(Struct, frozen=True, tag=True):
 
 
 class Delete(Struct, frozen=True, tag=True):
-    """A planned action: delete the finished job, and those of its resources that are not retained."""
+    """Delete the finished job, and those of its resources that are not retained."""
 
     reason: str
 
@@ -69,10 +60,7 @@ Action = Start | Stop | SendDesired | EmitEvent | Delete
 
 
 class Plan(Struct, frozen=True, kw_only=True):
-    """What one reconcile has decided for a job: its new `status`, and `actions` such as starting a pod.
-
-    The status must be persisted before the actions are executed.
-    """
+    """What one reconcile has decided. The status must be persisted before the actions are executed."""
 
     actions: tuple[Action, ...]
     status: JobStatus

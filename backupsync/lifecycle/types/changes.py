@@ -10,19 +10,12 @@ _First = TypeVar("_First")
 def takes_fields_of(
     _struct: Callable[_Fields, object],
 ) -> Callable[[Callable[[_First], None]], Callable[Concatenate[_First, _Fields], None]]:
-    """Return a decorator that tells mypy that a function's `**changes` are the fields of `_struct`.
-
-    All of those fields must have defaults. At run time, the decorator changes nothing.
-    """
+    """Tell mypy that a function's `**changes` are the fields of `_struct`, which must all have defaults."""
     return lambda function: cast("Callable[..., None]", function)
 
 
 class RankHistoryChanges(TypedDict, total=False):
-    """Keyword arguments that give new values for the fields of `RankHistory`.
-
-    `rank` is left out, because it has no default and never changes. A test checks that the two classes have
-    the same fields otherwise.
-    """
+    """The fields of `RankHistory` apart from `rank`, which never changes. A test compares the two."""
 
     attempts: int
     crashes: int

@@ -11,20 +11,17 @@ from msgspec import Struct
 from backupsync.formatting import list_names
 
 RETRY_SECONDS: Final = (15.0, 30.0, 60.0, 120.0)
-"""The pauses after a job's consecutive failed tries to fit its pods into a ResourceQuota; the last pause
-repeats. A job retries at once when another BackupSyncJob frees quota. So these timers matter only if the
-quota is raised or pods of other workloads end, which the operator cannot see. Each try creates and deletes
-pods."""
+"""The pauses after consecutive failed tries; the last one repeats. They matter only for quota that the
+operator cannot see being freed, as by other workloads. Each try creates and deletes pods.
+"""
 TERMINATION_SECONDS: Final = 60.0
-"""After a job has failed to fit a ResourceQuota and deleted its pods, how long the next try waits for those
-pods to disappear. A pod on a lost node may never do so."""
+"""How long the next try waits for the last one's pods to disappear. On a lost node, they may never."""
 HEAD_START_SECONDS: Final = 10.0
-"""How long freed ResourceQuota is reserved for a job that has already trained and lacks pods, before jobs
-that have not started may try. Such a job retries its pods twice in this time."""
+"""How long freed quota is reserved for a job that has trained. It retries its pods twice in this time."""
 RESTART_SECONDS: Final = 600.0
-"""The longest time for which jobs that wait for a ResourceQuota hold back while a job that has already
-trained replaces its pods. It covers a long save and the longest restart backoff, and keeps a job that is
-stuck from blocking the namespace."""
+"""The longest time for which waiting jobs hold back while another replaces its pods. It covers a long save
+and the longest restart backoff, and keeps a job that is stuck from blocking the namespace.
+"""
 
 
 class QuotaWait(Struct, frozen=True, kw_only=True):
@@ -33,20 +30,16 @@ class QuotaWait(Struct, frozen=True, kw_only=True):
     refusal: str
     """The API server's latest message that a pod exceeds a ResourceQuota. It names that quota."""
     demand: str
-    """A digest of the job's pod counts and resources. Jobs with the same digest fit a ResourceQuota under the
-    same conditions."""
+    """A digest of the job's pod counts and resources. Jobs with the same digest fit alike."""
     since: float
-    """The Unix time at which the job's current try to create its pods began, or its last one ended."""
+    """When the current try began, or the last one ended."""
     trying: bool = False
-    """Whether the job is now creating its pods to see if they fit the ResourceQuota. It is False while the
-    job waits, without pods, for its next try."""
+    """Whether the job is creating its pods to see if they fit. Between tries it has none."""
     failed_tries: int = 0
     freed_at: float | None = None
-    """When quota had last been freed in the namespace (`NamespaceJobs.freed_at`), as of the end of the job's
-    last try to create its pods. None if the job has yet to complete a try."""
+    """`NamespaceJobs.freed_at` at the end of the last try; None before the first has ended."""
     includes_shards: bool = False
-    """Whether the job's workers have fitted into the quota but its shards have not. Each further try then
-    creates workers and shards together."""
+    """Whether only the shards have not fitted. Further tries then create them with the workers."""
 
 
 class NamespaceJob(Struct, frozen=True, kw_only=True):
@@ -58,11 +51,9 @@ class NamespaceJob(Struct, frozen=True, kw_only=True):
     """The number of the job's pods that count against a quota: those that have not ended."""
     wait: QuotaWait | None = None
     interrupted: bool = False
-    """Whether the job has trained, and cannot continue because one of its pods is refused. It keeps its other
-    pods, and is the first to be offered freed quota."""
+    """Whether the job has trained, and one of its pods is refused. It is offered freed quota first."""
     restarting_since: float | None = None
-    """The Unix time since which a job that has already trained lacks worker pods; None if it lacks none.
-    Their quota is unused until the new pods are created."""
+    """Since when a job that has trained lacks worker pods, whose quota is unused meanwhile."""
 
     @property
     def seniority(self) -> tuple[float, str]:
@@ -74,41 +65,28 @@ class NamespaceJobs(Struct, frozen=True, kw_only=True):
     """The jobs with which a job may share a ResourceQuota."""
 
     created: float = 0.0
-    """The Unix time at which the job that is being reconciled was created. It shows which of the namespace's
-    other jobs are older, and so come first for a ResourceQuota."""
+    """When the job that is being reconciled was created. Older jobs come first."""
     others: tuple[NamespaceJob, ...] = ()
     freed_at: float = 0.0
-    """The Unix time at which a job in the namespace last freed quota by giving up pods. Pods that a job
-    deletes after a failed try to fit the quota do not count."""
+    """When a job last gave up pods, not counting those of a failed try."""
     pod_ended_at: float = 0.0
-    """The Unix time at which a job in the namespace last gave up pods, including pods that it deleted after a
-    failed try to fit the quota."""
+    """When a job last gave up pods, including those of a failed try."""
 
 
 def has_new_chance(wait: QuotaWait, namespace: NamespaceJobs) -> bool:
-    """Whether quota has been freed since a job that waits for a ResourceQuota last tried to fit.
-
-    It is also true for a job that has not completed any try to create its pods.
-    """
+    """Whether quota has been freed since the job's last try, or it has completed none."""
     return wait.freed_at != namespace.freed_at
 
 
 def retry_at(wait: QuotaWait, namespace: NamespaceJobs) -> float:
-    """Return the Unix time from which a job that waits for a ResourceQuota wants to try again.
-
-    It is 0, meaning at once, if the job has not completed a try since quota was last freed.
-    """
+    """Return the time from which a waiting job wants to try again; 0 means at once."""
     if has_new_chance(wait, namespace):
         return 0.0
     return wait.since + RETRY_SECONDS[min(wait.failed_tries, len(RETRY_SECONDS)) - 1]
 
 
 def occupies_quota(job: NamespaceJob, now: float) -> bool:
-    """Whether a job that waits for a ResourceQuota is using some of it at the moment.
-
-    That is so while it tries to create its pods, and for at most `TERMINATION_SECONDS` while the pods of its
-    last try are terminating.
-    """
+    """Whether a waiting job is trying to create its pods, or those of its last try are terminating."""
     if job.wait is None:
         return False
     return job.wait.trying or (job.pods > 0 and now < job.wait.since + TERMINATION_SECONDS)

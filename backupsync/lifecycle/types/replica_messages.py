@@ -1,8 +1,7 @@
 """Classifies the message of a pod or a process, so that the planner decides by facts and never by text.
 
-Such a message comes from the scheduler, the kubelet or the process itself, and may end with whatever the
-user's program has printed. `Replica` offers the results as properties, for every backend. The planner may
-quote a message, but `tests/layout/test_planner_messages.py` forbids it to search one.
+A message may end with whatever the user's program has printed. The planner may quote it, but
+`tests/layout/test_planner_messages.py` forbids it to search one.
 """
 
 import re
@@ -24,8 +23,7 @@ from backupsync.runtime.exit_codes import (
 from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, STOPPED_WITH_OTHERS
 
 _CACHED_MESSAGES: Final = 1024
-"""The number of pod or process messages whose classification is cached. A message is observed again in every
-reconcile, and the replicas of a job mostly have the same one."""
+"""Every reconcile sees a message again, and the replicas of a job mostly have the same one."""
 
 
 class Fact(Enum):
@@ -38,8 +36,7 @@ class Fact(Enum):
     CLAIM_UNBOUND = auto()
     """The pod cannot be scheduled, because a PVC with the binding mode Immediate is not bound yet."""
     USUAL_AT_START = auto()
-    """The pod is pending for a reason that many healthy starts have: a PVC is not bound yet, or the kubelet's
-    caches are still filling."""
+    """The pod is pending as in many healthy starts, for an unbound PVC or the kubelet's caches."""
 
     MEMORY_PRESSURE = auto()
     """The kubelet has evicted the pod to free memory on its node."""
@@ -47,8 +44,7 @@ class Fact(Enum):
     """The kubelet has evicted the pod under node pressure, and the pod had used more than it requested."""
 
     ALLOCATION_FAILED = auto()
-    """Python or torch has raised an out-of-memory error. Only the message shows this in a DDP worker, which
-    has no special exit code for it."""
+    """Python or torch has raised an out-of-memory error, for which a DDP worker has no exit code."""
     GPU_UNUSABLE = auto()
     GPU_ACCESS_DENIED = auto()
     BREAKPOINT = auto()
@@ -131,8 +127,5 @@ def error_digest(message: str) -> str:
 
 
 def without_preemption(message: str) -> str:
-    """Remove the part about preemption from the end of the scheduler's message.
-
-    It only repeats that no node has room.
-    """
+    """Remove the end of the scheduler's message, which only repeats that no node has room."""
     return _PREEMPTION.sub("", message)

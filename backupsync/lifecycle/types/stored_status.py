@@ -25,17 +25,13 @@ FLAT_FIELDS: Final = {
     "aggregator_durable": "durable",
     "aggregator_silent_since": "history.lost_since",
 }
-"""Maps each top-level `aggregator_*` field of the persisted status to its attribute path within
-`JobStatus.aggregator`. Attributes that are not listed here are not persisted."""
+"""The path within `JobStatus.aggregator` of each stored `aggregator_*` field. No others are stored."""
 _CONDITION_KEYS: Final = ("conditions", "later_conditions", "key_conditions", "slow_aggregator_conditions")
 """The keys over which the operator of f588b6e8 spread the conditions, in their order."""
 
 
 def flatten_aggregator(status: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a serialized `JobStatus` to the form that is persisted.
-
-    Its nested `aggregator` becomes top-level `aggregator_*` fields. Omitted fields stay omitted.
-    """
+    """Turn the nested `aggregator` of a serialized `JobStatus` into the stored `aggregator_*` fields."""
     stored = dict(status)
     aggregator = stored.pop("aggregator", {})
     values = aggregator | {f"history.{name}": value for name, value in aggregator.get("history", {}).items()}
@@ -71,7 +67,6 @@ def _nested_aggregator(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _known_desired(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Remove the fields that `Desired` lacks, such as `chief`. The other parts of a status ignore such."""
     desired: dict[str, Any] = _known_fields(stored, Desired)
     for name, kind in (("members", DesiredMember), ("shards", DesiredShard)):
         if isinstance(listed := desired.get(name), list):

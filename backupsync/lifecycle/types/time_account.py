@@ -15,48 +15,35 @@ Activity = Literal["Uncounted", "Training", "Restarting"]
 
 
 class TimeAccount(Struct, frozen=True, kw_only=True):
-    """Running totals of a job's time for training, waiting for slow workers, and restarts.
-
-    The totals reach up to the Unix time `since`, and `activity` is what the job has been doing since then.
-    """
+    """Running totals of a job's time up to `since`. `activity` is what it has been doing since then."""
 
     activity: Activity = "Uncounted"
     since: float = 0.0
     running_seconds: float = 0.0
-    """The total time that the job has spent training, including the waiting for slow workers, but not
-    restarts or suspensions."""
+    """The time spent training, including the waiting for slow workers, but no restarts or suspensions."""
     restart_seconds: float = 0.0
     slow_worker_seconds: float = 0.0
     hidden_seconds: float = 0.0
     epoch: int = 0
-    """Which of the job's successive aggregators (its attempt number, from 1) reported the time lost to slow
-    workers that was last added to the job's time totals. It is not a pass over the data."""
+    """The aggregator whose lost time was last added."""
     reported_slow_worker_seconds: float = 0.0
     reported_hidden_seconds: float = 0.0
     term: int = 0
-    """The operator's leader election term when the job's time totals were last updated. If it has changed
-    since, there may have been a gap in which no operator watched the job."""
+    """The operator's leader election term. If it changes, there may have been an unwatched gap."""
     iteration: int = 0
     """The job's iteration when the totals were last updated, at the time `since`."""
     rate: float = 0.0
     """Iterations per second when the job last trained."""
     trained_epoch: int = 0
-    """Which of the job's successive aggregators (its attempt number, from 1) was the latest to train. Another
-    number shows that a new aggregator has resumed, and may have to repeat iterations."""
+    """The latest aggregator that has trained. A new one may have to repeat iterations."""
     reached_iteration: int = 0
-    """The last iteration reported by the latest aggregator that has trained. It is kept until a new
-    aggregator trains, to tell how many iterations that one has to repeat."""
+    """The last iteration that it reported, which tells how many the next one has to repeat."""
     computed_offset: int = 0
-    """How many more iterations the job has computed in its counted training time than the iteration that it
-    has reached (`reached_iteration`). Iterations that were lost in a restart and had to be repeated add to
-    it."""
+    """How many more iterations than `reached_iteration` the counted time holds, such as repeated ones."""
     repeated_seconds: float = 0.0
 
     def advanced(self, now: float) -> Self:
-        """Return a copy of the totals that reaches up to `now`.
-
-        The time since the last update is added to training or to restarts, whichever the job was doing.
-        """
+        """Add the time since the last update to training or to restarts, whichever the job was doing."""
         seconds = max(0.0, now - self.since)
         if self.activity == "Training":
             return structs.replace(self, since=now, running_seconds=self.running_seconds + seconds)
@@ -65,10 +52,10 @@ class TimeAccount(Struct, frozen=True, kw_only=True):
         return structs.replace(self, since=now)
 
     def with_reported(self, progress: AggregatorStatus | None) -> Self:
-        """Return a copy of the totals with the newly reported time lost to slow workers added.
+        """Add the newly reported lost time.
 
-        `progress` is the aggregator's status. A new aggregator begins at zero or at the totals of a
-        checkpoint, so only the increases after its first report count.
+        A new aggregator begins at zero or at a checkpoint's totals, so only increases after its first report
+        count.
         """
         if progress is None or progress.epoch < self.epoch:
             return self
@@ -96,8 +83,5 @@ class TimeAccount(Struct, frozen=True, kw_only=True):
         )
 
     def interrupted(self) -> Self:
-        """Return a copy of a job's time totals that will not count the time since their last update.
-
-        It is for a job none of whose pods or processes remain, as when `backupsync run` resumes it.
-        """
+        """Leave out the time since the last update, for a job none of whose replicas remain."""
         return structs.replace(self, activity="Uncounted")

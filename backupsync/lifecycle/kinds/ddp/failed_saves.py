@@ -16,11 +16,9 @@ from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED
 
 STEPS_MAY_BE_LOST: Final = "the steps since the script's latest checkpoint may be lost"
 _KILLED: Final = Exit.OUT_OF_MEMORY
-"""The exit code after any SIGKILL. `Exit` names it after its usual cause, but a worker that outlasts its
-grace period gets it too."""
+"""The exit code after any SIGKILL, also at the end of a grace period."""
 _UNKNOWN_EXIT: Final = "ContainerStatusUnknown"
-"""The termination reason that the kubelet gives a container whose fate it does not know. It comes with the
-exit code of SIGKILL, although the container may never have run."""
+"""The kubelet's reason for a container of unknown fate. It has SIGKILL's code, but may never have run."""
 _CORRECT_THE_ERROR: Final = "correct that error before the job is stopped again"
 
 
@@ -29,16 +27,11 @@ class _FailedSave(NamedTuple):
     cause: str
     remedy: str
     is_consequence: bool = False
-    """Whether the save failed only because a rank lost its connection to another rank. Another worker may
-    then still report the real cause."""
+    """Whether a rank only lost its connection, so that another worker may still report the real cause."""
 
 
 def report_failed_saves(draft: PlanBuilder) -> None:
-    """Warn if a DDP job's script was told to stop, and failed or was killed before it could save.
-
-    The warning goes into the status and events that `draft` collects for this reconciliation. Each stop of
-    the workers gets one warning, and a second only if the first did not name the real error.
-    """
+    """Warn once for each stop in which the script could not save, and again if that missed the real error."""
     if draft.status.phase == "Succeeded":
         return
     failed_saves = filter(None, (_find_failed_save(draft, worker) for worker in latest_attempts(draft)))
@@ -47,20 +40,13 @@ def report_failed_saves(draft: PlanBuilder) -> None:
 
 
 def report_overdue_save(draft: PlanBuilder, attempt: int) -> None:
-    """Warn that stopped DDP workers may not have saved, because they outlasted their grace period.
-
-    The warning goes into the status and events that `draft` collects for this reconciliation. `attempt` says
-    which of the job's starts the workers belong to. This covers workers whose exit codes were not observed.
-    """
+    """Warn that an attempt's workers, whose exit codes were not observed, outlasted their grace period."""
     cause = "the workers had not exited at the end of their grace period, when they are killed"
     _report(draft, _FailedSave(attempt, cause, _more_time(draft)))
 
 
 def expect_no_save(draft: PlanBuilder) -> None:
-    """Record in the job's next status that its current DDP workers have crashed or hung.
-
-    They then get no warning for failing to save a checkpoint when they are stopped.
-    """
+    """Record that the current workers have crashed or hung, so that their failure to save is not reported."""
     update_group(draft, unsaved_attempt=draft.history(0).attempts, awaits_save_error=False)
 
 
@@ -88,11 +74,7 @@ def _find_failed_save(draft: PlanBuilder, worker: Replica) -> _FailedSave | None
 
 
 def _should_have_saved(draft: PlanBuilder, worker: Replica) -> bool:
-    """Whether a worker was told to stop, in a job whose script is expected to save on SIGTERM.
-
-    It is false before training has begun, and for a worker that has finished, according to the job's status
-    in `draft`.
-    """
+    """Whether a worker was told to stop, in a job whose script is expected to save on SIGTERM."""
     if not draft.status.begun or not saves_on_sigterm(draft.spec, draft.status):
         return False
     is_current = worker.id in map(attempt_id, draft.status.members)

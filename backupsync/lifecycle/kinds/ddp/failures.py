@@ -42,22 +42,17 @@ from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, RankFail
 from backupsync.status_fields import Hang
 
 SETTLE_SECONDS: Final = 10.0
-"""After a DDP rank fails, how long to wait for the other workers to exit before deciding which one is the
-cause. The first to fail may not be the first to exit."""
+"""How long to wait for the other workers to exit. The first to fail may not be the first to exit."""
 CAUSE_SECONDS: Final = 45.0
-"""How long to wait for more DDP workers to exit while all failures so far are lost connections, which means
-that the real cause is not known yet. torch gives the other ranks of a failed worker 30 s to exit."""
+"""The wait while all failures are lost connections. torch gives a failed worker's ranks 30 s to exit."""
 FAILED_START_RESERVE: Final = 2
-"""A DDP worker that keeps failing before its first step gets a new pod only once at most this many restarts
-remain under backoffLimit. The usual cause is an outage of something that the script reads, and a new pod
-would only prolong the downtime."""
+"""The restarts left when a worker that keeps failing before its first step gets a new pod. The usual cause is
+an outage of something that the script reads, and a new pod would only prolong the downtime.
+"""
 CRASH_RESERVE: Final = 1
-"""Once at most this many restarts remain under backoffLimit, a DDP worker that repeatedly trains and then
-crashes leaves its node, even if a full quota means deleting its pod first. The job thus still has a restart
-left for the new pod."""
+"""The restarts left when a worker that keeps crashing must leave its node, so that the new pod has one."""
 _LOST_CONNECTION: Final = 2
-"""The value of `_Failure.consequence` for a rank that only lost its connection to another. Such a failure is
-the least likely to be the root cause. `RankFailure.order` uses the same value."""
+"""The `consequence` that is least likely to be the root cause. `RankFailure.order` has the same value."""
 
 
 class _Failure(NamedTuple):
@@ -67,20 +62,17 @@ class _Failure(NamedTuple):
     kind: FailureKind = "loss"
     reason: reasons.Reason = reasons.DDP_WORKER_LOST
     consequence: int = 0
-    """How likely it is that this failure only follows from another: 0 for a root cause, 1 for a timeout, and
-    2 for a lost connection, which another rank's timeout can cause."""
+    """0 for a root cause, 1 for a timeout, and 2 for a lost connection, which a timeout can cause."""
     time: float = 0.0
-    """The Unix time at which one of the worker's training processes failed, by which the first failure is
-    found. It is 0 if the worker as a whole failed, as in an eviction, which no other worker can have caused,
-    and infinity if the worker only stopped because of another process."""
+    """When a rank failed. It is 0 if the worker failed as a whole, which no other can have caused, and
+    infinity if it only stopped because of another.
+    """
     rank: RankFailure | None = None
     hung: bool = False
     counts: bool = True
-    """Whether the restart after this failure counts against backoffLimit. It is False for an interruption,
-    such as an eviction, which neither the script nor its pod has caused."""
+    """Whether the restart counts against backoffLimit, which an interruption does not."""
     silent: tuple[int, ...] = ()
-    """The ranks of the workers whose supervisor, the process that restarts the ranks inside a pod, does not
-    answer."""
+    """The ranks whose supervisor does not answer."""
     keeps_pods: bool = True
 
 
@@ -101,19 +93,13 @@ def check_success(draft: PlanBuilder) -> JobOutcome | None:
 
 
 def _has_succeeded(replica: Replica) -> bool:
-    """Whether a DDP worker's script has succeeded: it has exited with 0, and its pod was not stopped.
-
-    A pod that is stopped also exits with 0, and the termination message that says so may be lost.
-    """
+    """Whether a script has exited with 0 without being stopped. The message that says so may be lost."""
     was_stopped = bool(replica.pod) and (replica.stopping or replica.exit is ExitKind.DISRUPTED)
     return replica.exit_code == Exit.SUCCESS and not was_stopped
 
 
 def _track_finished_workers(draft: PlanBuilder) -> Iterator[int]:
-    """Yield the ranks of workers whose script has finished, but whose exit code was lost with their pod.
-
-    They count as having succeeded. This also records in the status which workers' scripts have finished.
-    """
+    """Record which scripts have finished, and yield the ranks whose exit code was lost with their pod."""
     running = {member.rank: member for _, member in hangs.running_workers(draft)}
     finished = set(draft.status.group.finished)
     finished.update(rank for rank, member in running.items() if member.finished)
@@ -143,10 +129,7 @@ def _track_finished_workers(draft: PlanBuilder) -> Iterator[int]:
 
 
 def check_failures(draft: PlanBuilder) -> JobOutcome | None:
-    """Restart all workers of a DDP job if one has failed or hung.
-
-    If they cannot be restarted, return the outcome with which the job fails. In all other cases, return None.
-    """
+    """Restart all workers if one has failed or hung, or return the job's failure if they cannot restart."""
     all_failures = list(_failures(draft))
     first = min(all_failures, key=lambda failure: (failure.consequence, failure.time), default=None)
     first = (_overdue_hang(draft) or _stalled_restart(draft)) if first is None else _root_cause(draft, first)
@@ -186,7 +169,6 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
 
 
 def _follows_crash_in_other_pod(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether a DDP job's previous crash was on the node of the crashed `replica`, but in another pod."""
     previous = next(iter(draft.status.crash_nodes), None)
     if previous is None or previous.node != replica.node or not previous.crashes:
         return False
@@ -197,12 +179,10 @@ def _follows_crash_in_other_pod(draft: PlanBuilder, replica: Replica) -> bool:
 def _failing_workers(
     draft: PlanBuilder, crashed: list[int], failing_node: str
 ) -> tuple[dict[int, str], bool]:
-    """Choose the DDP workers that keep failing, and should get new pods in the coming restart.
+    """Return why each rank that keeps failing should get a new pod, and whether staying would fail the job.
 
-    Return the reason for each of their ranks, and whether keeping their pods would fail the job. Call this
-    before the restart. `crashed` are the ranks that have just crashed. `failing_node`, unless empty, is a
-    node on which two pods have crashed in a row. All its workers are chosen together, as each move costs a
-    restart.
+    Call this before the restart. `failing_node` is a node on which two pods have crashed in a row. All its
+    workers are chosen together, as each move costs a restart.
     """
     group = draft.status.group
     had_trained = has_trained(draft)
@@ -224,7 +204,6 @@ def _failing_workers(
 
 
 def _restart(draft: PlanBuilder, failure: _Failure) -> None:
-    """Add a restart of all workers of a DDP job to the plan `draft`, reusing the pods that are usable."""
     group = draft.status.group
     attempts = current_attempts(draft)
     silent = {worker.rank for worker in hangs.silent_workers(draft)} if failure.hung else set()
@@ -250,11 +229,7 @@ def _restart(draft: PlanBuilder, failure: _Failure) -> None:
 
 
 def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
-    """Return a failure if DDP ranks that were restarted inside their pods never begin to train, or None.
-
-    No rank has failed in that case: a pod does not answer, or no iteration has completed within
-    `pendingDeadlineSeconds`.
-    """
+    """Return a failure if no rank has failed after a restart in place, but they never begin to train."""
     group = draft.status.group
     if group.started_at is None or has_trained(draft) or group.finished or group.succeeded:
         return None
@@ -281,10 +256,7 @@ def _describe_worker(draft: PlanBuilder, worker: ReplicaId) -> str:
 
 
 def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
-    """Return `failure` with a likely cause added, if a script that trained before fails after a restart.
-
-    The cause is that the program was edited, or that something it reads is unavailable.
-    """
+    """Add a likely cause to `failure`, if a script that trained before fails after a restart."""
     has_not_trained_again = draft.status.begun and draft.iteration <= draft.status.group.iteration
     if not has_not_trained_again or failure.reason not in (reasons.SCRIPT_FAILED, reasons.PROGRAM_REFUSED):
         return failure
@@ -294,10 +266,7 @@ def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
 
 
 def _overdue_hang(draft: PlanBuilder) -> _Failure | None:
-    """Return a failure if a DDP job has hung for too long without any rank failing, or else None.
-
-    That is so if a worker has stopped responding, or training has stood still for `hangTimeoutSeconds`.
-    """
+    """Return a failure if a DDP job has hung for too long without any rank failing, or else None."""
     if hangs.check_silent_workers(draft):
         return _Failure(
             min(hangs.silent_workers(draft)), hangs.describe_silence(draft), hung=True, counts=False
@@ -319,11 +288,7 @@ def _hang_failure(draft: PlanBuilder, hang: Hang, until: str) -> _Failure:
 
 
 def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
-    """Return the failure that has caused `first`, the earliest failure observed in a DDP job.
-
-    If that rank failed only while it waited for another, the rank that it waited for is blamed. If that one
-    is unknown, no worker is.
-    """
+    """Return the failure that has caused `first`, which may only have been waiting for another rank."""
     rank_failure = first.rank
     if rank_failure is None:
         return first
@@ -367,10 +332,7 @@ def _wait_for_other_workers(draft: PlanBuilder, first: _Failure) -> bool:
 
 
 def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> JobOutcome | None:
-    """Return the outcome with which a DDP job fails after `failure`, or None if its workers may restart.
-
-    `replica` is the pod or process of the worker at fault; None if that is unknown or gone.
-    """
+    """Return the outcome with which a DDP job fails after `failure`, or None if its workers may restart."""
     resumes = draft.spec.program.resumes
     begun = draft.status.begun
     permanent = replica is not None and replica.exit is ExitKind.PERMANENT
@@ -390,7 +352,6 @@ def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> 
 
 
 def _never_ran(replica: Replica) -> bool:
-    """Whether a DDP worker failed before its script started, so that a restart loses nothing."""
     return has_unusable_gpu(replica) or (replica.phase != "Running" and replica.exit_code is None)
 
 

@@ -19,9 +19,7 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent
 
 AGGREGATOR_WAIT_SECONDS: Final = 0.75 * SUPERVISOR_WAIT_SECONDS
-"""How long a restart of DDP ranks inside their pods waits for an aggregator to relay the order to start.
-After that, all pods are replaced. It is shorter than the time for which the pods themselves wait for an
-aggregator."""
+"""How long a restart waits for an aggregator before all pods are replaced. The pods wait longer."""
 
 
 def waits_in_old_pod(draft: PlanBuilder, member: MemberIntent) -> bool:
@@ -31,11 +29,7 @@ def waits_in_old_pod(draft: PlanBuilder, member: MemberIntent) -> bool:
 
 
 def track_unanswering_workers(draft: PlanBuilder) -> list[MemberIntent]:
-    """Return the DDP workers whose pod runs, but whose supervisor has been silent for too long.
-
-    The supervisor is the process that restarts the ranks inside a pod. This also starts and clears the timers
-    of these silences.
-    """
+    """Return the workers whose supervisor has been silent for too long, and keep the timers for that."""
     can_answer = relaying_aggregator(draft) is not None
     answering = reports(draft)
     overdue = []
@@ -50,10 +44,7 @@ def track_unanswering_workers(draft: PlanBuilder) -> list[MemberIntent]:
 
 
 def complete_restart(draft: PlanBuilder) -> None:
-    """Tell the pods of a restarting DDP job to start their new ranks, once all of them are ready.
-
-    Pods that are lost meanwhile are replaced. If the pods cannot be told to start, all of them are replaced.
-    """
+    """Tell the pods of a restarting DDP job to start their new ranks, once all of them are ready."""
     if not draft.status.group.awaits_start:
         return
     if why := _check_start_deadlines(draft):
@@ -72,10 +63,7 @@ def complete_restart(draft: PlanBuilder) -> None:
 
 
 def _check_start_deadlines(draft: PlanBuilder) -> str:
-    """Return why a DDP job must give up restarting its ranks inside their pods, or an empty string.
-
-    It gives up once no aggregator has been reachable for too long, or a new pod has not answered in time.
-    """
+    """Return why the job must give up restarting in place, if so."""
     desired = draft.status.desired
     is_new_backend = desired is not None and desired.term != draft.observed.term
     is_reachable = relaying_aggregator(draft) is not None and draft.desired_applied

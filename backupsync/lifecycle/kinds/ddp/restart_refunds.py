@@ -12,22 +12,15 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types.status import GroupCrash
 
 REFUND_SECONDS: Final = 6 * 3600.0
-"""The training time after which one of a DDP job's restarts no longer counts against backoffLimit. That
-allows for four crashes a day, while a broken script still fails within hours."""
+"""One refund in this much training allows four crashes a day, while a broken script fails within hours."""
 REPEATED_CRASHES: Final = 3
-"""How many crashes of a DDP job, each the same number of iterations after a start, show that its script fails
-at the same point every time. Training then no longer lowers the job's count of restarts."""
+"""How many crashes at the same point after a start show that the script always fails there."""
 ITERATION_TOLERANCE: Final = 1
-"""By how many iterations two crashes of a DDP job may differ, and still count as being at the same point. The
-report of the last iteration may be lost with the rank that crashes."""
+"""The report of the last iteration may be lost with the rank that crashes."""
 
 
 def refund_restarts(draft: PlanBuilder) -> None:
-    """Lower a DDP job's count of restarts by one for every `REFUND_SECONDS` that it has trained.
-
-    The count is in `draft.status`, the job's next status. It is not lowered while the script keeps crashing
-    after the same number of iterations.
-    """
+    """Lower a DDP job's count of restarts by one for every `REFUND_SECONDS` that it has trained."""
     crashing_iteration = _crashing_iteration(draft)
     if crashing_iteration is not None and _iterations_of_attempt(draft) > crashing_iteration:
         update_group(draft, crashes=())
@@ -46,10 +39,7 @@ def refund_restarts(draft: PlanBuilder) -> None:
 
 
 def remember_crash(draft: PlanBuilder, rank: int | None) -> None:
-    """Record a DDP job's crash in its next status, with the iterations since its workers last started.
-
-    `rank` is the worker that has failed, or None if several have or it is unknown.
-    """
+    """Record a crash, with its attempt's iterations. `rank` is None if no single rank is to blame."""
     crash = GroupCrash(iterations=_iterations_of_attempt(draft), rank=rank)
     update_group(draft, crashes=(*draft.status.group.crashes, crash)[-REPEATED_CRASHES:])
 
@@ -60,14 +50,10 @@ def _iterations_of_attempt(draft: PlanBuilder) -> int:
 
 
 def _crashing_iteration(draft: PlanBuilder) -> int | None:
-    """Return the most iterations that a DDP script completes if it always crashes at the same point.
-
-    This upper bound counts from a start of the ranks. It is None if the job's status in `draft` has too few
-    crashes, or if the last ones came at different points. It is also None if each hit a different worker,
-    because the script is then not the cause.
-    """
+    """Return the most iterations that the script completes after a start, if it always crashes there."""
     crashes = draft.status.group.crashes
     ranks = {crash.rank for crash in crashes} - {None}
+    # If each crash hit a different worker, the script is not the cause.
     if len(crashes) < REPEATED_CRASHES or len(ranks) == REPEATED_CRASHES:
         return None
     latest = min(crash.iterations for crash in crashes) + ITERATION_TOLERANCE

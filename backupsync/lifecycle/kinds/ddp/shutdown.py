@@ -26,21 +26,13 @@ from backupsync.spec.ddp import why_not_suspended
 
 
 def decided_outcome(draft: PlanBuilder) -> JobOutcome | None:
-    """Return the success or failure that an earlier reconcile has decided for a DDP job that is still active.
-
-    A job with a decided outcome stays active only until its aggregator has completed the trace. The result is
-    None before the decision, and once the job is no longer active.
-    """
+    """Return the outcome of a job that is active only until its aggregator has completed the trace."""
     desired = draft.status.desired
     return desired.outcome if desired is not None and draft.status.active else None
 
 
 def finish(draft: PlanBuilder, outcome: JobOutcome) -> None:
-    """Mark a DDP job as Succeeded or Failed, according to `outcome`.
-
-    The job first waits for a short time, over several reconciles, for the aggregator to report its last
-    iterations and warnings.
-    """
+    """Mark the job as Succeeded or Failed, after a short wait for the aggregator's last report."""
     report_outcome(draft, outcome)
     if _wait_for_aggregator(draft, outcome.phase):
         return
@@ -67,10 +59,7 @@ def _wait_for_aggregator(draft: PlanBuilder, phase: str) -> bool:
 
 
 def stop_finished(draft: PlanBuilder) -> None:
-    """Stop the pods or processes of a finished DDP job.
-
-    The workers are stopped directly, because the aggregator cannot tell a DDP script to exit.
-    """
+    """Stop the replicas of a finished job. The aggregator cannot tell a DDP script to exit."""
     desired = draft.status.desired
     if desired is not None and desired.outcome is None:  # a deadline has passed
         failed = next(c for c in draft.status.conditions if c.type == "Failed")
@@ -86,10 +75,7 @@ def stop_finished(draft: PlanBuilder) -> None:
 
 
 def _end_pods(draft: PlanBuilder) -> None:
-    """End the running workers of a finished DDP job, but keep their pods for their logs.
-
-    A pod that does not end in time is left for the caller to delete.
-    """
+    """End the running workers but keep their pods for the logs. The caller deletes those that are late."""
     grace = draft.spec.run_policy.suspend_grace_seconds
     until = (draft.status.completion_time or draft.now) + grace + POD_DRAIN_SECONDS
     for replica in draft.running_replicas("worker"):
@@ -104,10 +90,7 @@ def _stop_workers(draft: PlanBuilder, reason: str) -> None:
 
 
 def _describe_loss(draft: PlanBuilder) -> tuple[bool, str]:
-    """Return whether a DDP job keeps its progress if it is suspended now, and a text on what is lost.
-
-    Resuming from the script's latest checkpoint counts as keeping it, even if later steps are lost.
-    """
+    """Return whether the job could resume if it were suspended now, and a text on what is lost."""
     if saves_on_sigterm(draft.spec, draft.status) and not draft.observed.checkpoint_loss_cause:
         return True, "the script must save before it exits"
     if draft.spec.program.resumes and not draft.observed.checkpoint_loss_cause:
@@ -136,11 +119,7 @@ def _wait_for_workers(draft: PlanBuilder, since: float) -> None:
 
 
 def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
-    """Return whether a DDP job's suspension has kept its progress, and a text that says what was lost.
-
-    Call it once the workers have exited. `since` is the time at which they were told to stop. It also warns
-    if the script's save has used up the grace period.
-    """
+    """The same once the workers, which were told to stop at `since`, have exited. It warns of a late save."""
     attempt = draft.history(0).attempts
     saves = saves_on_sigterm(draft.spec, draft.status)
     exited_at = draft.status.group.closing_since or draft.now
@@ -180,11 +159,7 @@ def note_suspension_by_user(draft: PlanBuilder) -> None:
 
 
 def resume(draft: PlanBuilder) -> None:
-    """Resume a suspended DDP job.
-
-    Its count of restarts is reset only if the user had stopped the job and has started it again by hand.
-    After that or the user's suspension it takes up edited code, but not after a mere preemption.
-    """
+    """Resume a suspended job. It takes up edited code if the user had stopped or suspended it."""
     if draft.status.phase != "Suspended":
         return
     if draft.status.halt == "Stopped" or draft.status.group.suspended_by_user:

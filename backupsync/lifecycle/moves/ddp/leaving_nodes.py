@@ -36,10 +36,7 @@ def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
 
 
 def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
-    """Begin or continue to move the DDP workers in `request` to other nodes, if that is safe.
-
-    Call this in every reconcile. `request` is None if no worker has to leave its node.
-    """
+    """Begin or continue a safe move. Call this in every reconcile, with None if no worker has to leave."""
     if request is not None and why_workers_stay(draft, request):
         request = None
     if request is not None:
@@ -85,11 +82,10 @@ def _await_room(draft: PlanBuilder, move: Replacement) -> None:
 
 
 def move_during_restart(draft: PlanBuilder, failing: Mapping[int, str], *, must_leave: bool) -> None:
-    """Request new pods for some DDP workers while all ranks are restarting inside their pods anyway.
+    """Use a restart in place to move the `failing` ranks, and those whose nodes are about to be removed.
 
-    This moves the workers in `failing`, which maps each rank to the reason, and those whose nodes are about
-    to be removed. `must_leave` says that staying would fail the job, so the failing workers may give up their
-    pods before new ones have a node.
+    With `must_leave`, staying would fail the job, so the failing workers may give up their pods before new
+    ones have a node.
     """
     has_other_nodes = draft.observed.uses_pods and not draft.observed.single_node
     is_last_resort = must_leave and not restarts_left(draft)
@@ -112,11 +108,7 @@ def move_during_restart(draft: PlanBuilder, failing: Mapping[int, str], *, must_
 
 
 def settle_move_during_restart(draft: PlanBuilder) -> None:
-    """Decide which DDP workers switch to the new pods that were requested during a restart.
-
-    The new pods that have found a node are used. The others are withdrawn, and their workers normally keep
-    their old pods.
-    """
+    """Use the new pods that have found a node during a restart, and withdraw the others."""
     move = draft.status.group.replacement
     if move is None or move.purpose != "Restart":
         return
@@ -153,13 +145,10 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
 
 
 def _would_fit_after_deletion(draft: PlanBuilder, pod: NewPod) -> bool:
-    """Whether deleting a DDP worker's old pod would make room for its new `pod`, and is worth it.
-
-    It is if that frees the quota that the new pod lacks. If the new pod lacks a node instead, it would only
-    get the old pod's node again. That is worth trying only in the last restart that `backoffLimit` allows.
-    """
+    """Whether deleting a worker's old pod would make room for its new `pod`, and is worth it."""
     if pod.stage is Stage.REFUSED:
         return pod.quota is not None and pod.quota.fits_after_deletion
+    # The new pod would only get the old one's node again, which is worth trying only in the last restart.
     return pod.stage is Stage.UNSCHEDULED and not restarts_left(draft)
 
 

@@ -11,12 +11,9 @@ from backupsync.moves import Cause, Move, NewPod, Stage
 
 
 def can_stop_together(draft: PlanBuilder) -> bool:
-    """Whether the aggregator reports that all DDP workers train, so that they can stop after the same step.
-
-    They must have completed an iteration. Only then do they report whether the script lacks a SIGTERM
-    handler, without which it cannot save when it is stopped.
-    """
+    """Whether all workers train, so that they can stop after the same step."""
     group = draft.status.group
+    # Only after an iteration do they report whether the script lacks a SIGTERM handler.
     if not has_trained(draft) or group.finished or group.succeeded or group.exited_at is not None:
         return False
     if draft.aggregator_id not in draft.replicas or draft.replicas[draft.aggregator_id].stopping:
@@ -26,10 +23,7 @@ def can_stop_together(draft: PlanBuilder) -> bool:
 
 
 def store(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """Store a DDP job's replacement of workers in the status, and return it as it was stored.
-
-    Its new pods that exist by now get `seen`, so that a deleted pod can be told from one not yet created.
-    """
+    """Store and return a replacement, with `seen` set for the pods that exist by now."""
     pods = (structs.replace(pod, seen=pod.seen or pod.id in draft.replicas) for pod in replacement.pods)
     replacement = structs.replace(replacement, pods=tuple(pods))
     update_group(draft, replacement=replacement)
@@ -37,11 +31,7 @@ def store(draft: PlanBuilder, replacement: Replacement) -> Replacement:
 
 
 def with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """Return a DDP job's `replacement` with a new pod planned for each of its ranks that has none yet.
-
-    The job's starts are numbered. Each pod is named after the one in which it will probably first run its
-    ranks.
-    """
+    """Plan a pod for each rank that has none, named after the attempt in which it will probably first run."""
     existing = {pod.rank: pod for pod in replacement.pods}
     next_attempt = draft.history(0).attempts + (0 if draft.status.group.awaits_start else 1)
     taken = [*draft.replicas, *draft.intended()]
@@ -57,17 +47,14 @@ def with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
 
 
 def observe_pods(draft: PlanBuilder, replacement: Replacement) -> list[NewPod]:
-    """Return how far each new pod that is to replace a DDP worker has got in its start.
-
-    A pod that replaces a slow worker is ready only once its supervisor, the process that starts its ranks,
-    reports its status. The slow worker trains until then. Any other pod is ready once it has a node, because
-    the old node may be removed before it has started, or the ranks have stopped anyway.
-    """
+    """Return how far each new pod has got."""
     answering = reports(draft)
     pods = []
     for intent in replacement.pods:
         pod = observe_pod(draft, intent.id, f"the new pod of worker {intent.rank}", was_seen=intent.seen)
         if pod.stage in (Stage.STARTING, Stage.LOADING):
+            # A slow worker trains until its successor's supervisor reports. Other workers cannot wait: their
+            # node may be removed, or their ranks have stopped anyway.
             is_ready = replacement.purpose != "Straggler" or intent.id in answering
             pod = NewPod(pod.name, Stage.READY if is_ready else Stage.LOADING)
         pods.append(pod)
@@ -75,10 +62,7 @@ def observe_pods(draft: PlanBuilder, replacement: Replacement) -> list[NewPod]:
 
 
 def as_move(draft: PlanBuilder, replacement: Replacement, cause: Cause) -> Move:
-    """Describe a DDP job's replacement of workers as a `Move`, the input for deciding on new pods.
-
-    From it, `follow` decides whether to wait for the new pods, restart the ranks on them, or withdraw them.
-    """
+    """Describe a replacement as the input of `follow`."""
     return Move(
         cause,
         observe_pods(draft, replacement),

@@ -102,11 +102,7 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
 
 
 def _describe_request(remedy: Remediation, ranks: tuple[int, ...]) -> str:
-    """Return the event message that a replacement has been requested for the slow DDP workers `ranks`.
-
-    `remedy` is the decision to replace them, and supplies the reason. The message does not promise the
-    replacement, because the new pod may get no node or quota.
-    """
+    """Say that a replacement is requested, without promising it: the new pod may get no node or quota."""
     request = remedy.reason
     if remedy.facts:
         request = f"{remedy.facts}, so a replacement is requested for {name_workers(ranks)}"
@@ -114,10 +110,7 @@ def _describe_request(remedy: Remediation, ranks: tuple[int, ...]) -> str:
 
 
 def _with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """Return `replacement`, the plan to replace slow DDP workers, with a new pod added for each of them.
-
-    The pods of the slowest workers come first, because there may not be room for all.
-    """
+    """Add the new pods, those of the slowest workers first, because there may not be room for all."""
     slowdowns = _slowdowns(draft)
     pods = replacement_pods.with_pods(draft, replacement).pods
     return structs.replace(
@@ -128,11 +121,9 @@ def _with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
 def cancel_replacement(
     draft: PlanBuilder, why: str, *, has_failed: bool = False, waits_for: str = ""
 ) -> None:
-    """Cancel the replacement of a DDP job's straggler, if one is in progress, and keep the slow worker.
+    """Cancel a straggler's replacement, if any. `waits_for` says what the next try needs.
 
-    The event gives `why` as the reason, and `waits_for` as what the next try needs, such as room on another
-    node. If the job replaces workers by the time that they cost it (the rule BreakEven), the try counts
-    against `stragglers.budget` only if a new pod `has_failed`.
+    Under the rule BreakEven, the try counts against `stragglers.budget` only if a new pod `has_failed`.
     """
     if (replacement := _current(draft)) is None:
         return
@@ -174,11 +165,7 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
 
 
 def _describe_wait(draft: PlanBuilder, withdrawn: NewPod | None) -> str:
-    """Return what the next try to replace a slow DDP worker needs, such as quota or room on a node.
-
-    `withdrawn` is the new pod that made this try fail, or None if the try failed because a new pod was
-    scheduled on a known slow node. The result is empty if `withdrawn` failed after it got a node.
-    """
+    """Return what the next try needs. `withdrawn` is None if a new pod was scheduled on a slow node."""
     if withdrawn is None:
         return UNTRIED_NODE
     if not withdrawn.stage.has_no_node:
@@ -190,7 +177,6 @@ def _describe_wait(draft: PlanBuilder, withdrawn: NewPod | None) -> str:
 
 
 def _useless_node(draft: PlanBuilder, replacement: Replacement) -> str:
-    """Return a known slow node on which a DDP straggler's new pod was scheduled, or an empty string."""
     useless = useless_nodes(draft.status.stragglers, _current_nodes(draft), draft.now)
     return next((pod.node for pod in draft.replicas_of(replacement.pods) if pod.node in useless), "")
 
@@ -200,17 +186,13 @@ def _current_nodes(draft: PlanBuilder) -> dict[int, str]:
 
 
 def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Replacement:
-    """Return `replacement` without the slow DDP workers whose new pods have not found a node in time.
-
-    Workers that share a node with one of them are dropped too, as a restart gains nothing while another
-    worker stays on the same slow node. The replacement is unchanged if no worker would be left to move, or if
-    the job would stay almost as slow.
-    """
+    """Drop the ranks whose new pods have found no node in time, if moving the others still helps."""
     if draft.now < replacement.since + draft.spec.stragglers.surge.pending_seconds:
         return replacement
     nodes = {rank: node for rank, node in _current_nodes(draft).items() if node in replacement.nodes}
     staying = {pod.rank for pod in replacement.pods if not has_room(draft, pod)}
     kept_nodes = {nodes.get(rank) for rank in staying}
+    # A restart gains nothing while another worker stays on the same slow node.
     staying |= {rank for rank, node in nodes.items() if node in kept_nodes}
     if staying.issuperset(pod.rank for pod in replacement.pods) or _stays_as_slow(draft, staying):
         return replacement
@@ -220,10 +202,7 @@ def _without_hopeless_ranks(draft: PlanBuilder, replacement: Replacement) -> Rep
 
 
 def _stays_as_slow(draft: PlanBuilder, staying: Collection[int]) -> bool:
-    """Whether replacing all slow ranks except those in `staying` would leave the job almost as slow as now.
-
-    For each backup worker, one of the slowest ranks in `staying` is ignored, as the job does not wait for it.
-    """
+    """Whether the ranks in `staying`, apart from the slowest b, would leave the job almost as slow."""
     slowdowns = _slowdowns(draft)
     remaining = sorted((slowdowns[rank] for rank in staying if rank in slowdowns), reverse=True)
     awaited = remaining[draft.spec.aggregation.backup_workers :]
@@ -243,10 +222,7 @@ def _await_step(draft: PlanBuilder) -> None:
 
 
 def restart_after_step(draft: PlanBuilder) -> None:
-    """Restart a DDP job's workers once they have begun to stop for the replacement of a straggler.
-
-    Call this before failures are checked, so that their exits are not taken for failures.
-    """
+    """Restart workers that have begun to stop for a replacement, before that looks like a failure."""
     replacement = _current(draft)
     members = draft.status.members
     if replacement is None or replacement.stage != "Stopping":

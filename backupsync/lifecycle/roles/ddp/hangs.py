@@ -15,33 +15,23 @@ from backupsync.lifecycle.types import Replica, ReplicaId
 from backupsync.status_fields import Hang
 
 _RECHECK_SECONDS: Final = 1.0
-"""The shortest pause between two checks of whether a hang has reached its time limit. The reported duration
-of a hang grows only when the aggregator is polled."""
+"""The shortest pause between two checks of a hang, whose reported duration grows only with a poll."""
 
 
 def _current_status(draft: PlanBuilder) -> AggregatorStatus | None:
-    """Return the aggregator's status if it is up to date for a DDP job's current workers, or else None.
-
-    It is not if polls go unanswered, or if the aggregator has yet to learn of the latest restart.
-    """
+    """Return the aggregator's status, unless it is overdue or from before the latest restart."""
     current = draft.status.members and draft.desired_applied and not draft.observed.aggregator_overdue
     return draft.aggregator if current else None
 
 
 def standstill_of(draft: PlanBuilder) -> Hang | None:
-    """Return the aggregator's report on a DDP job that makes no progress, or None if there is none.
-
-    It says what the ranks are waiting for, or were waiting for when one of them failed.
-    """
+    """Return what the ranks are waiting for, or were waiting for when one of them failed."""
     agg = _current_status(draft)
     return None if agg is None else agg.standstill
 
 
 def running_workers(draft: PlanBuilder) -> list[tuple[Replica, MemberStatus]]:
-    """Return each running DDP worker that is not being terminated, with the aggregator's report on it.
-
-    The list is empty if the aggregator's status is missing or out of date.
-    """
+    """Return each running worker that is not terminating, with the aggregator's current report on it."""
     agg = _current_status(draft)
     if agg is None:
         return []
@@ -57,10 +47,7 @@ def running_workers(draft: PlanBuilder) -> list[tuple[Replica, MemberStatus]]:
 
 
 def check_duration(draft: PlanBuilder, seconds: float, limit: float) -> bool:
-    """Return whether `seconds`, the length of an ongoing hang or silence, has reached `limit`.
-
-    If it has not, schedule a reconcile for the time at which it will.
-    """
+    """Return whether a hang or silence has reached `limit`, or else schedule a reconcile for that time."""
     if seconds < limit:
         draft.requeue_at(draft.now + max(limit - seconds, _RECHECK_SECONDS))
     return seconds >= limit
@@ -72,10 +59,7 @@ def silence_limit(draft: PlanBuilder) -> float:
 
 
 def silent_workers(draft: PlanBuilder) -> dict[ReplicaId, float]:
-    """Return the DDP workers that have stopped responding, each with the seconds since it did.
-
-    Workers whose script has finished are left out.
-    """
+    """Return for how many seconds each unresponsive worker has been silent, unless it has finished."""
     silences = {
         replica.id: member.silent_seconds
         for replica, member in running_workers(draft)
@@ -87,11 +71,7 @@ def silent_workers(draft: PlanBuilder) -> dict[ReplicaId, float]:
 
 
 def _lost_with_aggregator(draft: PlanBuilder) -> list[ReplicaId]:
-    """Return the DDP workers on the aggregator's node, if that node is down.
-
-    No aggregator is left to report their silence. The node counts as down if it is not ready and the
-    aggregator does not respond, while another worker's node is still ready.
-    """
+    """Return the workers on the aggregator's node if that is down, since nothing reports their silence."""
     if not stopped_responding(draft) or draft.status.group.awaits_start:
         return []
     aggregator = draft.replicas[draft.aggregator_id]
@@ -102,11 +82,7 @@ def _lost_with_aggregator(draft: PlanBuilder) -> list[ReplicaId]:
 
 
 def check_silent_workers(draft: PlanBuilder) -> bool:
-    """Return whether a DDP worker that does not respond has blocked training for too long.
-
-    If it has not yet, schedule a reconcile for the time at which it will. Silence alone is not enough,
-    because the worker may have lost only its connection to the aggregator.
-    """
+    """Return whether a silent worker has blocked training for too long, or else schedule a check."""
     if why_no_restart(draft, counts=False):
         return False
     silent = silent_workers(draft)
@@ -114,6 +90,7 @@ def check_silent_workers(draft: PlanBuilder) -> bool:
         return False
     seconds = max(silent.values())
     limit = silence_limit(draft)
+    # Silence alone is not enough: the worker may have lost only its connection to the aggregator.
     if (standstill := standstill_of(draft)) is None:
         return bool(_lost_with_aggregator(draft)) and check_duration(draft, seconds, limit)
     if standstill.workers and not any(worker.rank in standstill.workers for worker in silent):
@@ -148,19 +125,12 @@ def describe_hang(draft: PlanBuilder) -> tuple[reasons.Reason, str] | None:
 
 
 def may_be_normal(draft: PlanBuilder, reason: reasons.Reason) -> bool:
-    """Whether a DDP hang that is reported with `reason` may be harmless.
-
-    That is so if the ranks wait for one that still responds, which may be evaluating or saving, and the job
-    sets no `hangTimeoutSeconds`.
-    """
+    """Whether a hang may be harmless, because the awaited rank may be evaluating or saving."""
     return reason == reasons.RANKS_WAITING and draft.spec.run_policy.hang_timeout_seconds is None
 
 
 def report_hang(draft: PlanBuilder) -> None:
-    """Emit an event when a DDP job begins to hang, or when the reason for its hang changes.
-
-    While the hang lasts, later reconciles only add its message to the notes that explain their decisions.
-    """
+    """Emit an event when a DDP job begins to hang, or when the reason for its hang changes."""
     if (description := describe_hang(draft)) is not None:
         reason, message = description
         if reason == draft.status.group.reported:

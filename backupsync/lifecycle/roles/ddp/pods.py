@@ -17,11 +17,7 @@ def is_alive(pod: Replica | None) -> bool:
 
 
 def can_stay(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a DDP worker can keep its pod when the ranks restart.
-
-    The pod must run a supervisor, which restarts its training processes in place, and be alive or not yet
-    created.
-    """
+    """Whether a DDP worker can keep its pod when the ranks restart."""
     return member.supervised and (is_alive(draft.replicas.get(member.id)) or not _exists(draft, member))
 
 
@@ -30,10 +26,7 @@ def _exists(draft: PlanBuilder, member: MemberIntent) -> bool:
 
 
 def has_room(draft: PlanBuilder, replacement: MemberIntent) -> bool:
-    """Whether a worker's new pod is scheduled on a node that is ready and not about to be removed.
-
-    For a local process, it is enough that the process is alive.
-    """
+    """Whether a worker's new pod is alive, on a node that is ready and not about to be removed."""
     pod = draft.replicas.get(replacement.id)
     if pod is None or not is_alive(pod):
         return False
@@ -48,11 +41,10 @@ def assign_pods(
     keeps_pods: bool = True,
     avoid: tuple[str, ...] = (),
 ) -> None:
-    """Choose the pod that each DDP worker uses in a start or restart: an existing one, or a new one.
+    """Choose each worker's pod for the next attempt, and end the replacement in progress.
 
-    All workers get the same attempt number, which identifies this start and is at least `lowest_attempt`. The
-    ranks in `leaving` give up their pods, and all do if `keeps_pods` is False. New pods avoid the nodes in
-    `avoid`, those of recent crashes, and all suspected ones. This ends the replacement in progress, if any.
+    The ranks in `leaving` give up their pods, and all do if `keeps_pods` is False. New pods avoid the nodes
+    in `avoid`, those of recent crashes, and all suspected ones.
     """
     pods = _pods_to_keep(draft, leaving) if keeps_pods else {}
     ranks = range(draft.spec.aggregation.total)
@@ -85,12 +77,7 @@ def assign_pods(
 
 
 def _pods_to_keep(draft: PlanBuilder, leaving: Collection[int]) -> dict[int, MemberIntent]:
-    """Return, by rank, the existing pod that each DDP worker uses after a restart.
-
-    The first choice is a pod that was started to replace the worker and is ready, then the worker's own pod
-    unless its rank is in `leaving`, and then a replacement that is still starting. A rank without an entry
-    needs a new pod.
-    """
+    """Return the existing pods to use: a ready replacement, else the rank's own, else a starting one."""
     members = draft.status.members
     pods = {m.rank: m for m in members if m.rank not in leaving and can_stay(draft, m)}
     answering = reports(draft)
@@ -108,11 +95,7 @@ def _nodes_to_avoid(draft: PlanBuilder, first: tuple[str, ...]) -> tuple[str, ..
 
 
 def _end_replacement(draft: PlanBuilder, members: list[MemberIntent]) -> None:
-    """End a DDP job's pending replacement of pods, and record which slow workers really got new ones.
-
-    `members` are the workers after the restart. All of them restart, but a straggler that keeps its pod must
-    not be reported as replaced.
-    """
+    """End the pending replacement, so that only the stragglers with new pods count as replaced."""
     draft.update(group=structs.replace(draft.status.group, replacement=None))
     history = draft.status.stragglers
     remediation = history.under_way

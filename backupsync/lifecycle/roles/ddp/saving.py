@@ -6,10 +6,7 @@ from backupsync.spec import JobSpec
 
 
 def saves_on_sigterm(spec: JobSpec, status: JobStatus) -> bool:
-    """Whether a DDP job's script saves when it is stopped, so that a stop loses no steps.
-
-    That needs `program.savesOnSigterm`, and that no rank was found to lack a SIGTERM handler.
-    """
+    """Whether a DDP job's script saves when it is stopped, so that a stop loses no steps."""
     return not why_stop_loses(spec, status)
 
 

@@ -19,11 +19,9 @@ from backupsync.spec import JobSpec
 def with_supervision(
     launch: WorkerLaunch, spec: JobSpec, status: JobStatus, own_directory: str
 ) -> WorkerLaunch:
-    """Return a DDP worker's launch settings, with the flags for restarting ranks inside its pod.
+    """Add the flags for restarts in place to a DDP worker's launch, if the job has `program.resumes`.
 
-    They say whether the pod runs a supervisor that outlives the ranks, and whether that waits for an order
-    before it first starts them. The job's version of the program is kept below `own_directory`, which all
-    its workers share. Without `program.resumes`, `launch` is unchanged.
+    The job's version of the program is kept below `own_directory`, which all its workers share.
     """
     if not spec.program.resumes:
         return launch
@@ -34,18 +32,12 @@ def with_supervision(
 
 
 def relaying_aggregator(draft: PlanBuilder) -> AggregatorStatus | None:
-    """Return the aggregator's status if it can relay restart orders to the DDP workers' pods.
-
-    The result is None if the aggregator does not respond.
-    """
+    """Return the aggregator's status if it responds, and so can relay orders to the supervisors."""
     return None if draft.observed.aggregator_overdue else draft.aggregator
 
 
 def reports(draft: PlanBuilder) -> dict[ReplicaId, SupervisorStatus]:
-    """Return, by pod, the report of each supervisor that answers from a running pod.
-
-    A supervisor is the process that restarts the ranks inside a DDP worker's pod.
-    """
+    """Return, by pod, the report of each supervisor that answers from a running pod."""
     agg = relaying_aggregator(draft)
     listed = () if agg is None else agg.supervisors
     by_pod = {ReplicaId("worker", report.rank, report.pod_attempt): report for report in listed}
@@ -53,11 +45,7 @@ def reports(draft: PlanBuilder) -> dict[ReplicaId, SupervisorStatus]:
 
 
 def record_supervisors(draft: PlanBuilder) -> None:
-    """Record in the status which DDP workers' pods run a supervisor, which can restart their ranks in place.
-
-    The aggregator reports this too, but the aggregator may be lost in the very failure that requires a
-    restart.
-    """
+    """Record which pods run a supervisor, as the aggregator may be lost in the failure that needs one."""
     if answering := reports(draft):
         members = (
             structs.replace(member, supervised=True) if member.id in answering else member
@@ -67,20 +55,12 @@ def record_supervisors(draft: PlanBuilder) -> None:
 
 
 def attempt_id(member: MemberIntent) -> ReplicaId:
-    """Return the ID by which messages name a DDP worker: its rank and its current attempt number.
-
-    That number rises with each restart of the ranks. The ID thus differs from that of the worker's pod once
-    the ranks have restarted inside that pod.
-    """
+    """Return the ID by which messages name a DDP worker. After a restart in place, it is not its pod's."""
     return ReplicaId("worker", member.rank, member.attempt)
 
 
 def current_attempts(draft: PlanBuilder) -> dict[int, Replica]:
-    """Return, by rank, the state of the current attempt of each DDP worker that has a pod.
-
-    An attempt is one start of the ranks, and a pod can outlast several. Each result looks like a pod of that
-    attempt alone, so it has exited if the ranks have, even while the real pod still runs.
-    """
+    """Return, by rank, each current attempt as if it were a pod, which exits when its ranks do."""
     reported = reports(draft)
     attempts = {}
     for member in draft.status.members:
@@ -95,10 +75,7 @@ def current_attempts(draft: PlanBuilder) -> dict[int, Replica]:
 
 
 def latest_attempts(draft: PlanBuilder) -> Iterator[Replica]:
-    """Yield, for each DDP worker pod, the state of the latest attempt (start of the ranks) in it.
-
-    This includes pods that have been replaced or removed, but not those that have started no ranks.
-    """
+    """Yield the latest attempt in each pod that has started ranks, including replaced and removed pods."""
     reported = reports(draft)
     for pod in (*draft.observed.replicas, *draft.observed.removed):
         if pod.id.role != "worker":
@@ -126,19 +103,13 @@ def _ended_attempt(pod: Replica, attempt: int, exit_code: int, message: str) -> 
 
 
 def started_attempt(draft: PlanBuilder, rank: int = 0) -> int:
-    """Return the number of a DDP job's latest attempt (start or restart) whose ranks may have run.
-
-    That is the previous attempt while the pods still wait for the order to start the current one.
-    """
+    """Return the latest attempt whose ranks may have run: the previous one while the pods await a start."""
     group = draft.status.group
     return group.previous_attempt if group.awaits_start else draft.history(rank).attempts
 
 
 def last_attempt_of(draft: PlanBuilder, pod: ReplicaId) -> int:
-    """Return the number of the latest attempt (start of the ranks) that a DDP worker's pod may have run.
-
-    The result is 0 if the pod has started no ranks.
-    """
+    """Return the latest attempt that a pod may have run; 0 if it has started no ranks."""
     history = draft.history(pod.rank)
     first_attempt, last_attempt = history.replaced_pod
     started = started_attempt(draft, pod.rank)
@@ -150,19 +121,13 @@ def last_attempt_of(draft: PlanBuilder, pod: ReplicaId) -> int:
 
 
 def grace_seconds(draft: PlanBuilder) -> float:
-    """Return the seconds that a DDP job's old ranks have to exit when the job restarts.
-
-    That is `suspendGraceSeconds`, or less after a crash, a hang or a lost node, when they cannot save anyway.
-    """
+    """Return how long the old ranks have to exit in a restart, which is less if they cannot save anyway."""
     seconds = draft.spec.run_policy.suspend_grace_seconds
     return min(seconds, BLOCKED_GRACE_SECONDS) if draft.status.group.follows_hang else seconds
 
 
 def desired_group(draft: PlanBuilder) -> DesiredGroup | None:
-    """Return the orders to stop or restart DDP ranks inside their pods, which the aggregator is to relay.
-
-    The result is None if no pod can restart its ranks, or if the aggregator has not answered yet.
-    """
+    """Return the orders that the aggregator is to relay to the supervisors, if there are any."""
     status = draft.status
     if not draft.has_responded or not any(member.supervised for member in status.members):
         return None

@@ -29,11 +29,7 @@ def update_group(draft: PlanBuilder, **changes: Any) -> None:
 
 
 def lacks_workers(draft: PlanBuilder) -> bool:
-    """Whether a DDP job cannot train, because some worker is neither running nor finished.
-
-    That includes workers whose pods run but have yet to restart the script's processes. Training needs all
-    workers, but not the aggregator.
-    """
+    """Whether a DDP job cannot train, because some worker is neither running nor finished."""
     members = draft.status.members
     succeeded = draft.status.group.succeeded
     all_run = all(draft.is_running(member.id) or member.rank in succeeded for member in members)
@@ -41,10 +37,7 @@ def lacks_workers(draft: PlanBuilder) -> bool:
 
 
 def allocate_workers(draft: PlanBuilder) -> None:
-    """Record all workers of a new, resumed or restored DDP job in its status, so that they are started.
-
-    This does nothing if the status already has them all, including the backup workers.
-    """
+    """Record all workers of a new, resumed or restored DDP job in its status, unless it has them."""
     if len(draft.status.members) == draft.spec.aggregation.total:
         return
     if draft.status.ranks:
@@ -56,11 +49,7 @@ def allocate_workers(draft: PlanBuilder) -> None:
 def _allocate_attempt(
     draft: PlanBuilder, *, leaving: Collection[int] = (), keeps_pods: bool = True, avoid: tuple[str, ...] = ()
 ) -> None:
-    """Record a new start of all DDP workers in the status, numbered after the previous start (attempt).
-
-    The ranks in `leaving` get new pods, and all do if `keeps_pods` is False. New pods avoid the nodes in
-    `avoid`.
-    """
+    """Record a new attempt of all workers. `assign_pods` explains the arguments."""
     before = draft.status.group
     group = WorkerGroup(
         restarts=before.restarts,
@@ -84,11 +73,7 @@ def _describe_start(draft: PlanBuilder) -> str:
 
 
 def has_trained(draft: PlanBuilder) -> bool:
-    """Whether a DDP job's workers have completed an iteration since they last started or restarted.
-
-    Only the aggregator counts iterations. While none runs, workers that have run for `RESET_SECONDS` are
-    assumed to have trained.
-    """
+    """Whether the workers have completed an iteration in their current attempt."""
     group = draft.status.group
     if group.awaits_start:
         return False
@@ -96,6 +81,7 @@ def has_trained(draft: PlanBuilder) -> bool:
         return True
     if draft.is_running(draft.aggregator_id):
         return False
+    # Only the aggregator counts iterations. Without one, long-running workers are assumed to train.
     workers = draft.replicas_of(draft.status.members)
     started = [worker.created for worker in workers if worker.phase != "Pending" and worker.created]
     return bool(started) and draft.now - max(*started, group.started_at or 0.0) >= RESET_SECONDS
@@ -106,11 +92,7 @@ def _interruptions(draft: PlanBuilder) -> int:
 
 
 def why_no_restart(draft: PlanBuilder, *, counts: bool = True) -> str:
-    """Return why the workers of a DDP job must not be restarted, or an empty string if they may be.
-
-    `counts` says whether the restart would count against backoffLimit. It is False for an interruption, such
-    as an eviction.
-    """
+    """Return why the workers must not be restarted, if so. `counts` is False for an interruption."""
     if not draft.spec.program.resumes:
         return "spec.program.resumes does not say that the script resumes from its own checkpoints"
     return draft.observed.checkpoint_loss_cause or describe_restart_limit(draft, counts=counts)
@@ -122,11 +104,7 @@ def restarts_left(draft: PlanBuilder) -> int:
 
 
 def describe_restart_limit(draft: PlanBuilder, *, counts: bool = True) -> str:
-    """Return a message that a DDP job has used up its backoffLimit, or an empty string if it may restart.
-
-    `counts` is False for a restart after an external interruption, such as an eviction. That is always
-    allowed if the job has trained since its last restart.
-    """
+    """Return a message if backoffLimit forbids a restart. `counts` is False for an interruption."""
     limit = draft.spec.run_policy.backoff_limit
     is_free = not counts and has_trained(draft)
     if restarts_left(draft) > 0 or is_free:
@@ -136,11 +114,7 @@ def describe_restart_limit(draft: PlanBuilder, *, counts: bool = True) -> str:
 
 
 def replacement_counts(draft: PlanBuilder) -> bool:
-    """Whether the restart that replaces a DDP job's straggler counts against backoffLimit.
-
-    It does not if the script saves on SIGTERM, so that no step is repeated, and the job uses the rule
-    BreakEven, which replaces a worker only once it has cost more time than its replacement would.
-    """
+    """Whether the restart that replaces a straggler counts against backoffLimit."""
     is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
     return not (is_break_even and saves_on_sigterm(draft.spec, draft.status))
 
@@ -155,12 +129,10 @@ def restart_workers(
     avoid: tuple[str, ...] = (),
     stopped_at: float | None = None,
 ) -> None:
-    """Record a restart of all workers of a DDP job in its status, and announce it in an event.
+    """Record a restart of all workers, and announce it. It backs off if the last attempt did not train.
 
-    The restart is delayed by a backoff if no iteration has completed since the previous start. `counts` is
-    False for an interruption, which counts against backoffLimit only until the job trains again. `stopped_at`
-    is when training has stopped, if not now. The ranks in `leaving` get new pods, and all do if `keeps_pods`
-    is False. New pods avoid the nodes in `avoid`.
+    `counts` is False for an interruption, which counts against backoffLimit only until the job trains again.
+    `stopped_at` is when training has stopped, if not now. `assign_pods` explains the other arguments.
     """
     had_trained = has_trained(draft)
     first_line = summarize_cause(cause.partition("\n")[0])

@@ -22,10 +22,7 @@ _STOPPED_EXIT_CODES: Final = (Exit.SUCCESS, Exit.HUNG, 128 + 9, 128 + 15)
 
 
 def count_commits(draft: PlanBuilder) -> None:
-    """Count the gradients that each worker has delivered since the last reconcile.
-
-    Enough training eventually resets the crash count of the worker's rank.
-    """
+    """Count the gradients that each worker has delivered since the last reconcile."""
     for member in [m for m in draft.status.members if not m.candidate]:
         report = draft.report_on(member)
         history = draft.history(member.rank)
@@ -45,10 +42,7 @@ def count_commits(draft: PlanBuilder) -> None:
 
 
 def report_hung_workers(draft: PlanBuilder) -> None:
-    """Emit events with the log ends of workers that were stopped as unresponsive, once they have exited.
-
-    If a worker's node turns out to have been down, its hang no longer counts as a crash.
-    """
+    """Report the log ends of workers that were stopped as unresponsive, once they have exited."""
     for history in draft.status.ranks:
         if history.hung_attempt:
             _check_stopped_worker(draft, history.rank, history.hung_attempt, "hung_attempt")
@@ -59,10 +53,7 @@ def report_hung_workers(draft: PlanBuilder) -> None:
 
 
 def _report_init_log(draft: PlanBuilder) -> None:
-    """Emit an event with the log's end of an init container that never finished.
-
-    The log itself is deleted with its pod.
-    """
+    """Report the log's end of an init container that never finished, as the log goes with its pod."""
     stopped = [r for r in draft.observed.replicas if r.phase == "Exited" and r.stopping and r.container]
     if stopped:
         replica = stopped[0]
@@ -102,10 +93,7 @@ def _crashed(replica: Replica) -> bool:
 
 
 def _undo_crash(draft: PlanBuilder, rank: int) -> None:
-    """Stop counting a worker's hang as a crash, because its node turned out to be down.
-
-    It counts as a disruption instead, like a deleted pod.
-    """
+    """Count a worker's hang as a disruption instead of a crash, because its node was down."""
     history = draft.history(rank)
     draft.update_history(
         rank,
@@ -135,11 +123,9 @@ def reset_crashes_after_skipped_batch(draft: PlanBuilder) -> None:
 
 
 def record_program_error(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> bool:
-    """Record a worker's error, and return whether it shows that the user's program cannot work.
+    """Record a worker's error, and return whether it shows that the program cannot work.
 
-    That can be so only before the job's first gradient: if the same error occurs twice, its exit code does
-    not mark it as transient, and workers that start together are unlikely to have caused it. After the first
-    gradient only `backoffLimit` applies.
+    That takes the same error twice before the job's first gradient. After that, only `backoffLimit` applies.
     """
     if replica.exit_code != Exit.BROKEN or not replica.message.strip() or _has_computed_gradient(draft):
         return False
@@ -153,16 +139,11 @@ def record_program_error(draft: PlanBuilder, member: MemberIntent, replica: Repl
 
 
 def _has_computed_gradient(draft: PlanBuilder) -> bool:
-    """Whether any worker has ever computed a gradient."""
     return draft.status.begun or any(history.commits_seen for history in draft.status.ranks)
 
 
 def _others_starting(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a worker other than `member` is still starting, and has no crash on record.
-
-    That worker may still be downloading files, and `member` may have crashed only because they are
-    incomplete.
-    """
+    """Whether another worker is still starting, and may be downloading the files that `member` lacks."""
     return any(
         other.rank != member.rank
         and not other.joined

@@ -16,19 +16,17 @@ from backupsync.runtime.exit_codes import Exit, ExitKind
 from backupsync.stragglers.remediation_history import MAX_NODES, with_suspicion
 
 _REPEATED_CRASHES: Final = 2
-"""The number of worker crashes on one node after which the node may be suspected of being faulty. A single
-crash may be a transient error, which would not have recurred on the same node either."""
+"""The crashes that make a node suspect. A single one may be a transient error."""
 _RECENT_SECONDS: Final = 7200.0
-"""How long a worker's crash counts as recent. For this time, new pods avoid its node. Also, no other node is
-suspected of being faulty for its own crashes, since crashes on several nodes point to the program. The value
-equals the time for which a job avoids a node on which a worker was slow."""
+"""How long new pods avoid a crash's node, as long as a slow worker's. Meanwhile no other node becomes
+suspected, since crashes on several nodes point to the program.
+"""
 _STEPS_FACTOR: Final = 10
-"""A crashed worker's rank counts as recovered only once it has completed this many times the steps that it
-reached before the crash. If the program itself crashes at random steps, the chance of getting that far is
-only 1 in 11."""
+"""A rank has recovered once it has completed this many times the steps before its crash. A program that
+crashes at random steps gets that far only once in 11 tries.
+"""
 _RECOVERY_SECONDS: Final = 60.0
-"""The least time that a crashed rank must train again before it counts as recovered. Its number of steps
-alone is not enough, because the steps between the last poll and a crash are not counted."""
+"""The least time for a recovery, because the steps between the last poll and a crash are not counted."""
 
 
 def record_crash(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
@@ -62,10 +60,7 @@ def record_crash(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> 
 
 
 def _may_be_node_fault(draft: PlanBuilder, replica: Replica) -> bool:
-    """Whether a worker's crash or hang may be the fault of its node.
-
-    It is not if the program, a lack of memory or a mini-batch that has since been skipped explains it.
-    """
+    """Whether neither the program, a lack of memory nor a skipped mini-batch explains a crash or hang."""
     if replica.phase == "Exited" and replica.exit is not ExitKind.RETRYABLE:
         return False
     if replica.reason == "OOMKilled" or Fact.ALLOCATION_FAILED in replica.facts:
@@ -78,7 +73,6 @@ def _has_workers_elsewhere(draft: PlanBuilder, node: str) -> bool:
 
 
 def _steps_of(draft: PlanBuilder, member: MemberIntent) -> int:
-    """Return the training steps that a worker is known to have completed since its latest start."""
     group = draft.status.group
     if member.candidate or group.awaits_start:
         return 0
@@ -96,24 +90,17 @@ def _withdraw_suspicions(draft: PlanBuilder, rank: int, node: str) -> None:
 
 
 def discard_evidence(draft: PlanBuilder, node: str | None = None) -> None:
-    """Stop counting the crashes so far as signs of a faulty node, because they had another cause.
-
-    This applies to `node`, or to all nodes if it is None.
-    """
+    """Stop counting the crashes so far against `node`, or against any node, as they had another cause."""
     for record in draft.status.crash_nodes:
         if node in (None, record.node):
             _store(draft, structs.replace(record, unexplained=0))
 
 
 def with_crash_nodes(avoid: tuple[str, ...], status: JobStatus, *, first: str = "") -> tuple[str, ...]:
-    """Return the nodes that a new worker avoids: `first`, those of recent crashes, and those in `avoid`.
-
-    If crashes have repeated on some node, the nodes with a single crash are left out, except for that of the
-    latest crash. A pod avoids all listed nodes equally, so the scheduler would otherwise rate them as badly
-    as the faulty node.
-    """
+    """Return the nodes that a new worker avoids: `first`, those of recent crashes, and those in `avoid`."""
     now = status.observed_at or 0.0
     recent = [r for r in status.crash_nodes if r.crashes and now - r.at < _RECENT_SECONDS]
+    # A pod avoids all listed nodes equally, so those with one crash would rate as badly as a faulty one.
     if repeated := [record for record in recent if record.crashes >= _REPEATED_CRASHES]:
         recent = [recent[0], *repeated]
     nodes = (first, *(record.node for record in recent), *avoid)
@@ -121,11 +108,7 @@ def with_crash_nodes(avoid: tuple[str, ...], status: JobStatus, *, first: str = 
 
 
 def judge_crash_nodes(draft: PlanBuilder) -> None:
-    """Decide for each node with worker crashes whether it is faulty, once the crashed rank trains well.
-
-    If the rank has recovered on the same node, the crashes are forgotten. If it has recovered elsewhere,
-    after repeated unexplained crashes on that node alone, the node becomes suspected, and new pods avoid it.
-    """
+    """Forget a node's crashes if the rank recovers there, and suspect it if the rank recovers elsewhere."""
     members = {member.rank: member for member in draft.status.members if not member.candidate}
     for record in draft.status.crash_nodes:
         member = members.get(record.rank)
@@ -142,11 +125,7 @@ def judge_crash_nodes(draft: PlanBuilder) -> None:
 
 
 def _track_recovery(draft: PlanBuilder, record: CrashNode, member: MemberIntent) -> bool:
-    """Return whether the worker rank that crashed on a node has trained enough to count as recovered.
-
-    That takes a minimum time, and many times the steps that it had reached before the crash. This also starts
-    or clears the timer in the node's `record`.
-    """
+    """Return whether the crashed rank has trained enough to count as recovered, and keep its timer."""
     steps = _steps_of(draft, member)
     # A worker that is older than its crashed replacement may run an earlier version of the program.
     if not (steps and member.attempt > record.attempt and draft.is_running(member.id)):

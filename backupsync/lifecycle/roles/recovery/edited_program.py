@@ -22,18 +22,15 @@ _TRIES: Final = 3
 """How often in a row a rank's new worker must have failed before a job that cannot train stops. One try may
 have met a node that still has an earlier version of the ConfigMap, or an edit that was undone at once."""
 _PAUSE_SECONDS: Final = 600.0
-"""How long no slow worker is replaced after a new worker was turned away, if no other one is being tried.
-Only another replacement can then find out whether the edit was undone."""
+"""How long no slow worker is replaced after a refusal. Only another try can show if the edit was undone."""
 _REMEDY: Final = "undo the change, and a new worker joins"
 
 
 def was_turned_away(replica: Replica, *, failed_to_start: bool) -> bool:
-    """Whether an exited worker was refused for its files, its frozen parameters or its model's tensors.
-
-    Other tensors count only in a job that trains (`failed_to_start`), because no resume can accept them.
-    """
+    """Whether an exited worker was refused for its files, its frozen parameters or its model's tensors."""
     if replica.exit_code != Exit.BAD_INPUT:
         return False
+    # Other tensors count only in a job that trains, because no resume can accept them.
     return Fact.OTHER_PROGRAM in replica.facts or (failed_to_start and Fact.OTHER_MODEL in replica.facts)
 
 

@@ -23,14 +23,11 @@ from backupsync.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit
 
 LOST_TIMEOUTS: Final = 3.0
-"""How long a running replica that has lost its connection has to reconnect before it is replaced, as a
-multiple of `wire.timeoutSeconds`."""
+"""How long a running replica has to reconnect, as a multiple of `wire.timeoutSeconds`."""
 LOST_POD_SECONDS: Final = 60.0
-"""The least time that a running pod has to reconnect before it is replaced. By then the cluster knows whether
-its node is unreachable."""
+"""The least such time for a pod. By then the cluster knows whether its node is unreachable."""
 EXIT_GRACE_SECONDS = 2.0
-"""How long to wait after a replica exits for the aggregator's next status, which may show that the job has
-ended and that the exit was therefore no failure."""
+"""How long to wait after an exit for the aggregator's next status, which may show the job's end."""
 _OVER_LIMIT: Final = {
     "aggregator": (reasons.AGGREGATOR_BACKOFF_LIMIT_EXCEEDED, "the aggregator"),
     "shard": (reasons.SHARD_BACKOFF_LIMIT_EXCEEDED, "shard {}"),
@@ -55,19 +52,13 @@ def on_lost_node(replica: Replica) -> Failure:
 
 
 def hung(replica: Replica, timeout: float) -> Failure:
-    """Return the failure of a replica that has not responded for `timeout` seconds.
-
-    It counts as a crash, unless the replica's node is unreachable too.
-    """
+    """Return the failure of a silent replica, which is a crash unless its node is unreachable too."""
     detail = f"it was frozen or disconnected for more than {timeout:g} s"
     return Failure("hung", detail, "crash" if replica.node_ready else "loss")
 
 
 def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
-    """Return the cause of a replica's external termination, and whether it is an "eviction" or a "loss".
-
-    A loss is any other disruption, such as a deleted pod or a restarted node.
-    """
+    """Return the cause of a replica's external termination, and whether it is an eviction or a loss."""
     if replica.disruption == NODE_RESTARTED:
         return replica.message, "loss"
     detail = "" if replica.phase == "Pending" else replica.message  # that says why it had not started yet
@@ -88,11 +79,7 @@ def describe(draft: PlanBuilder, id_: ReplicaId, what: str, kind: FailureKind) -
 
 
 def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
-    """Count a replica's failure in the job's status, and set the backoff before its successor starts.
-
-    `kind` says whether it is a crash, which counts against `backoffLimit`, or a disruption such as an
-    eviction.
-    """
+    """Count a replica's failure, and set the backoff before its successor starts."""
     history = count_failure(draft.history(id_.rank, id_.role), kind, draft.now, pods=draft.observed.uses_pods)
     if kind == "crash":
         history = structs.replace(history, crash_node=node_of(draft, id_))
@@ -100,11 +87,7 @@ def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
 
 
 def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: FailureKind) -> bool:
-    """Count a replica's failure, and return whether the job may go on.
-
-    If the replica's crashes now exceed `backoffLimit`, this fails the job and returns False. `what` happened
-    and the `detail` of its cause go into the messages.
-    """
+    """Count a replica's failure. If that exceeds `backoffLimit`, fail the job and return False."""
     count(draft, id_, kind)
     draft.update(last_failure=summarize_cause(f"{describe(draft, id_, what, kind)}: {detail}"))
     crashes = draft.history(id_.rank, id_.role).crashes
@@ -121,11 +104,7 @@ def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: Fai
 
 
 def record_progress(draft: PlanBuilder, id_: ReplicaId, failed_at: int) -> None:
-    """Reset a replica's failure counts as the job trains beyond `failed_at`, the iteration of its failure.
-
-    The count of disruptions, such as evictions, is reset at once. That of crashes is reset only after both
-    `RESET_SECONDS` of training and `RESET_GRADIENTS` iterations.
-    """
+    """Reset a replica's failure counts as the job trains beyond `failed_at`, the iteration of its failure."""
     agg = draft.aggregator
     history = draft.history(id_.rank, id_.role)
     if agg is not None and agg.iteration > failed_at and (history.crashes or history.losses):
@@ -147,10 +126,7 @@ def permanent_reason(replica: Replica) -> reasons.Reason:
 
 
 def fail_permanently(draft: PlanBuilder, replica: Replica, reason: reasons.Reason | None = None) -> None:
-    """Fail the job because `replica` has exited with a non-retryable error.
-
-    Without a `reason`, the exit code gives it.
-    """
+    """Fail the job for a replica's non-retryable error. Without a `reason`, the exit code gives it."""
     who = name_of(replica.id) + on_node(replica.node)
     message = f"{who} failed with a non-retryable error: {describe_exit(replica)}"
     draft.fail(reason or permanent_reason(replica), message)
@@ -163,10 +139,7 @@ def lost_timeout(draft: PlanBuilder) -> float:
 
 
 def track_silence(draft: PlanBuilder, id_: ReplicaId, *, silent: bool) -> float | None:
-    """Record whether a replica is unresponsive, and return the Unix time since which it has been.
-
-    If `silent` is False, the timer is cleared and the result is None.
-    """
+    """Record whether a replica is unresponsive, and return since when."""
     # Two attempts of a shard run during a move, so each has its own timer.
     shard = next(s for s in draft.status.shards if s.id == id_) if id_.role == "shard" else None
     before = shard.silent_since if shard else draft.history(id_.rank, id_.role).lost_since
@@ -182,10 +155,7 @@ def track_silence(draft: PlanBuilder, id_: ReplicaId, *, silent: bool) -> float 
 
 
 def exited_since(draft: PlanBuilder, id_: ReplicaId, *, refresh: bool = False) -> float:
-    """Return the Unix time at which a replica's exit was first seen, and record it on the first call.
-
-    With `refresh`, that first call also asks the aggregator for a status that is newer than the exit.
-    """
+    """Return when a replica's exit was first seen. With `refresh`, ask for a status that is newer."""
     if (since := draft.history(id_.rank, id_.role).left_since) is not None:
         return since
     draft.update_history(id_.rank, id_.role, left_since=draft.now)

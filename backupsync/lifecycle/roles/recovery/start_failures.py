@@ -20,8 +20,7 @@ from backupsync.runtime.exit_codes import Exit, ExitKind
 
 _WHAT: Final = "failed before it could train"
 _CAUSE_LENGTH: Final = 400
-"""The most characters of a worker's start error that the job's status keeps. The event has the whole
-error."""
+"""How much of a worker's start error the status keeps. The event has the whole error."""
 
 
 def is_start_failure(
@@ -29,9 +28,7 @@ def is_start_failure(
 ) -> bool:
     """Whether a new worker process has failed before its first gradient, in a job that already trains.
 
-    `member` is the worker's entry in the job's status, and `replica` its pod or process, which has exited.
-    `is_restarting` means that the worker was asked to restart in place. Disruptions do not count, nor does a
-    crash that continues a crash loop while too few other workers can train.
+    `is_restarting` means that the worker was asked to restart in place.
     """
     if not draft.status.begun or draft.status.phase != "Running":
         return False
@@ -47,11 +44,7 @@ def is_start_failure(
 
 
 def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    """Plan in `draft` to replace the worker `member`, whose pod or process `replica` has failed to start.
-
-    The failure counts against `backoffLimit` only if too few other workers are running for training to
-    continue. If that fails the job, the worker is not replaced.
-    """
+    """Replace a worker that has failed to start. That counts only if the others cannot train without it."""
     record_crash(draft, member, replica)
     rank = member.rank
     detail = location_first(describe_exit(replica))
@@ -91,10 +84,7 @@ def forget_resolved_failures(draft: PlanBuilder) -> None:
 
 
 def has_start_failures(draft: PlanBuilder) -> bool:
-    """Whether some rank's worker has failed to start, and none of its replacements has trained since.
-
-    Any new process may then fail too.
-    """
+    """Whether some rank has failed to start and has not trained since, so that any new process may fail."""
     total = draft.spec.aggregation.total
     return any(history.start_failures for history in draft.status.ranks if history.rank < total)
 
@@ -105,11 +95,7 @@ def describe_start_failure(draft: PlanBuilder) -> str:
 
 
 def describe_likely_cause(draft: PlanBuilder, facts: frozenset[Fact]) -> str:
-    """Return the likely reason why a new process fails in a job that has already trained.
-
-    The text blames an unavailable file or server if `facts`, the classification of the error, points to one.
-    Otherwise it blames an edit of the program.
-    """
+    """Return the likely reason why a new process fails in a job that has already trained."""
     if Fact.RESOURCE_UNAVAILABLE in facts:
         return "a file or server that the program uses may be unavailable"
     name = draft.spec.program_config_map if draft.observed.uses_pods else None
@@ -118,10 +104,7 @@ def describe_likely_cause(draft: PlanBuilder, facts: frozenset[Fact]) -> str:
 
 
 def others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether as many workers as an iteration needs, besides `member`, have joined and still run.
-
-    They need not be connected at the moment, because workers keep running while their aggregator is replaced.
-    """
+    """Whether enough workers besides `member` have joined and still run, even between two aggregators."""
     others = (other for other in draft.status.members if other.rank != member.rank and other.joined)
     replicas = draft.replicas_of(others)
     ranks = {r.id.rank for r in replicas if r.phase == "Running" and not r.stopping and not r.node_lost}

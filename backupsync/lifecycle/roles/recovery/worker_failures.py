@@ -23,24 +23,17 @@ from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 _RESTART_FACTOR: Final = 2.0
-"""A worker that restarts in place gets at least this many times the duration of its previous start to rejoin,
-before it is replaced."""
+"""A worker that restarts in place gets at least this many times its previous start to rejoin."""
 _JOIN_FACTOR: Final = 4.0
-"""A new worker gets at least this many times the job's slowest start so far to join, before it is replaced.
-The margin is large because a new node may have to fetch data."""
+"""A new worker gets this many times the slowest start to join, as a new node may have to fetch data."""
 _MAX_JOIN_DOUBLINGS: Final = 16
-"""How often, at most, a worker's time limit for joining is doubled after failed tries. The cap only prevents
-an overflow: a limit of one minute has by then grown to 45 days."""
+"""This only prevents an overflow: a time limit of one minute has by then grown to 45 days."""
 _QUORUM_DEADLINE_SHARE: Final = 0.5
-"""The fraction of `belowQuorum.deadlineSeconds` that limits the wait for a running worker to join the
-aggregator, before that worker is replaced. The rest is left for its replacement to start, before the job
-fails for lack of workers."""
+"""The share of `belowQuorum.deadlineSeconds` for a worker to join. The rest is for its replacement."""
 _SUPERSEDED: Final = failures.Failure(
     "is no longer accepted by the aggregator", "its replacement took over and has since disappeared", "loss"
 )
-"""The failure of a worker that the aggregator no longer accepts, because a replacement had taken over from
-it. This happens if the operator or `backupsync run` has cancelled that replacement before it noticed the
-takeover."""
+"""The failure of a worker whose replacement took over just before the backend cancelled it."""
 
 
 def record_start_times(draft: PlanBuilder) -> None:
@@ -71,10 +64,7 @@ def is_late_to_join(draft: PlanBuilder, member: MemberIntent) -> bool:
 
 
 def join_timeout(draft: PlanBuilder, member: MemberIntent) -> float:
-    """Return the seconds that a new worker has to join the aggregator before it is replaced.
-
-    The time doubles with each try, as the worker may just be slow to start.
-    """
+    """Return how long a new worker has to join. That doubles with each try, as it may just be slow."""
     spec = draft.spec
     timeout = spec.stragglers.surge.pending_seconds
     if below_quorum(draft):  # replace it before the job fails for lack of a quorum
@@ -136,10 +126,7 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
 
 
 def _check_live_worker(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    """Check a worker that has not exited, and replace it if it is lost, terminating or unresponsive.
-
-    This also counts an in-place restart of its process.
-    """
+    """Replace a worker that is lost, terminating or unresponsive, and count its in-place restarts."""
     if replica.node_lost:
         _replace(draft, member, *failures.on_lost_node(replica))
     elif replica.stopping:
@@ -154,10 +141,7 @@ def _check_live_worker(draft: PlanBuilder, member: MemberIntent, replica: Replic
 
 
 def _wait_for_end_of_loop(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> bool:
-    """Return whether to put off replacing an exited worker until it is clear whether training is over.
-
-    Its script may have failed after the training loop, and a replacement would only hide that failure.
-    """
+    """Whether to put off a replacement, which would hide a script's failure after its training loop."""
     if draft.spec.program.target is None or replica.exit in (ExitKind.SUCCEEDED, ExitKind.ASKED):
         return False
     if draft.aggregator is not None and (member.rank, member.attempt) in (draft.aggregator.after_loop or ()):
@@ -219,12 +203,7 @@ def _handle_unusable_gpu(draft: PlanBuilder, member: MemberIntent, replica: Repl
 def _handle_clean_exit(
     draft: PlanBuilder, member: MemberIntent, replica: Replica, *, failed_to_start: bool
 ) -> None:
-    """Handle a worker that has exited with code 0 while the job is still active.
-
-    Training may just have ended, so the worker is replaced only after a brief wait, unless the aggregator
-    told it to exit. `failed_to_start` means that it is a new process that exited before its first gradient,
-    in a job that already trains.
-    """
+    """Handle an exit with code 0 in an active job. It waits briefly, as training may just have ended."""
     if member.dismissed:
         _replace(draft, member, "was told to exit", "its aggregator was terminated externally", "loss")
         return
@@ -249,10 +228,6 @@ def _handle_fenced(draft: PlanBuilder, member: MemberIntent, replica: Replica) -
 
 
 def _handle_restarted(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    """Record that the kubelet or `backupsync run` has restarted a worker's process in place.
-
-    The restart counts as a crash unless it was expected.
-    """
     started = structs.replace(member, starts=replica.starts)
     draft.replace_member(member, started)
     draft.update_history(member.rank, lost_since=None)  # the unresponsive process is gone
@@ -268,10 +243,6 @@ def _restart_requested(draft: PlanBuilder, member: MemberIntent) -> bool:
 
 
 def _count_restart(draft: PlanBuilder, member: MemberIntent, replica: Replica, as_crash: str) -> None:
-    """Count a worker's in-place restart, and count it as a crash too if it was not expected.
-
-    `as_crash` describes what happened, for the messages about such a crash.
-    """
     draft.update_history(member.rank, restarts_total=draft.history(member.rank).restarts_total + 1)
     if _restart_requested(draft, member):
         draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarts as requested")
@@ -347,12 +318,7 @@ def _drop_surge_replica(draft: PlanBuilder, candidate: MemberIntent, detail: str
 
 
 def _replace(draft: PlanBuilder, member: MemberIntent, what: str, detail: str, kind: FailureKind) -> None:
-    """Count a worker's failure, and record a successor that starts after the backoff.
-
-    `what` happened, such as "timed out", and the `detail` of its cause go into the messages. Only the `kind`
-    "crash" counts against `backoffLimit`, and the job fails instead if that is exceeded. If `member` is
-    itself a replacement that has not taken over yet, it is only dropped, and the old worker stays.
-    """
+    """Count a worker's failure, and record a successor. A candidate is only dropped."""
     if kind == "crash":
         record_crash(draft, member, draft.replicas[member.id])
     if member.candidate:

@@ -1,7 +1,4 @@
-"""Restarts a job without its default shards if they would hold it up, or with more memory for them.
-
-An aggregator that has trained first writes a checkpoint and exits, so a restart loses no iteration.
-"""
+"""Restarts a job without its default shards if they would hold it up, or with more memory for them."""
 
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -32,17 +29,14 @@ from backupsync.memory_needs import ContainerMemory
 from backupsync.rejections import is_held_by_any_pod
 
 REFUSED_SECONDS: Final = 10.0
-"""How long a ResourceQuota may keep a job from training before it gives up its default shards. The API server
-needs about that long to release the quota of pods that have ended."""
+"""How long a ResourceQuota may hold a job up. The API server needs about that long to release quota."""
 REFUSED_WHILE_TRAINING_SECONDS: Final = 90.0
 """How long a ResourceQuota may refuse a worker of a job that trains. It exceeds the operator's longest pause
 between two tries, so the refusal does not date from when the worker's predecessor was terminating."""
 STARTING_SECONDS: Final = 120.0
-"""How long running workers wait for default shards that start normally. An image with torch's CPU build is
-pulled in less."""
+"""How long workers wait for shards that start normally. An image with torch's CPU build pulls in less."""
 NO_NODE_SECONDS: Final = 600.0
-"""How long a worker or the aggregator that training needs may fit on no node, before default shards give it
-their room. An autoscaler adds a node in less."""
+"""How long a needed pod may fit on no node before the shards give way. An autoscaler adds one in less."""
 
 
 class _Obstacle(NamedTuple):
@@ -197,7 +191,6 @@ def _may_have_unsaved_iterations(draft: PlanBuilder) -> bool:
 
 
 def _restart(draft: PlanBuilder) -> None:
-    """Record new pods in the place of those that cannot continue. No failure is counted."""
     state = draft.status.default_shards
     if draft.status.aggregator.attempt == state.restart_from:
         allocate_epoch(draft)

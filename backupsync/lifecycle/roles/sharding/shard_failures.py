@@ -20,15 +20,11 @@ from backupsync.lifecycle.types import Replica, ShardIntent
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 POD_EXIT_SECONDS: Final = 5.0
-"""After the aggregator has lost its connection to a shard, how long the operator waits for the kubelet to
-report that shard's exit before replacing it. The exit shows whether it was a crash or a disruption."""
+"""How long to wait for the kubelet to report a lost shard's exit, which shows whether it crashed."""
 
 
 def check_shards(draft: PlanBuilder) -> None:
-    """Record which replacement shards have taken over, and handle an exit, loss or hang of each shard.
-
-    This may fail the job.
-    """
+    """Record which replacement shards have taken over, and handle an exit, loss or hang of each shard."""
     for shard in draft.current_shards:
         if draft.shard_states.get(shard.id) == "Live":
             failures.record_progress(draft, shard.id, draft.status.aggregator.iteration)
@@ -104,11 +100,7 @@ def _handle_exit(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> No
 
 
 def _await_return(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
-    """Wait for an unresponsive shard that holds up training, and replace it if it does not answer again.
-
-    It may still have its weights, so it is kept until its node counts as lost, or until it has timed out and
-    its node is ready.
-    """
+    """Wait for a silent last copy, until its node is lost or it has timed out on a ready node."""
     assert draft.aggregator is not None
     assert draft.aggregator.shard_silence is not None
     since = failures.track_silence(draft, shard.id, silent=True) or draft.now
@@ -151,10 +143,7 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
 
 
 def _replace_lost(draft: PlanBuilder, shard: ShardIntent, replica: Replica, detail: str) -> None:
-    """Replace a shard that still runs but no longer answers, with a new one that avoids its node.
-
-    `detail` is the cause to name in the event.
-    """
+    """Replace a shard that still runs but no longer answers, with a new one that avoids its node."""
     # The cause may be a node that still looks ready, or a pause of the aggregator. So only a loss that
     # stops training, and repeats before the job has got further, counts as a crash.
     repeats = draft.history(shard.index, "shard").losses > 0
@@ -169,10 +158,7 @@ def _replace_lost(draft: PlanBuilder, shard: ShardIntent, replica: Replica, deta
 
 
 def _timeout(draft: PlanBuilder, shard: ShardIntent, *, lost: bool) -> float:
-    """Return the seconds that a running shard may lack a connection to the aggregator until replaced.
-
-    The time is short if the aggregator already reports the shard as `lost`.
-    """
+    """Return how long a running shard may lack a connection to the aggregator before it is replaced."""
     if lost:
         return POD_EXIT_SECONDS if draft.observed.uses_pods else failures.EXIT_GRACE_SECONDS
     timeout = failures.lost_timeout(draft)
@@ -182,12 +168,7 @@ def _timeout(draft: PlanBuilder, shard: ShardIntent, *, lost: bool) -> float:
 def _replace(
     draft: PlanBuilder, shard: ShardIntent, what: str, detail: str, kind: FailureKind, suspect: str = ""
 ) -> None:
-    """Count a shard's failure, and record a successor, whose pod avoids the node `suspect`.
-
-    The event says `what` happened, such as "crashed", with `detail` as the cause. Only the `kind` "crash"
-    counts against `backoffLimit`, and the job fails instead if that is exceeded. A replacement that has not
-    taken over yet is only cancelled, and the old shard stays.
-    """
+    """Count a shard's failure, and record a successor that avoids `suspect`. A candidate is cancelled."""
     if shard.candidate:
         where = on_node(failures.node_of(draft, shard.id)) if kind == "crash" else ""
         cancel_move(draft, shard, f"it {what}{where}: {detail}")
@@ -211,10 +192,7 @@ def _crash_stops_job(draft: PlanBuilder, shard: ShardIntent) -> bool:
 
 
 def cancel_move(draft: PlanBuilder, candidate: ShardIntent, why: str) -> None:
-    """Cancel `candidate`, a new shard that was to take over from a running one, and keep the old shard.
-
-    This starts the backoff before the next try, and emits an event that says `why`.
-    """
+    """Cancel a shard's replacement, keep the old shard, and start the backoff before the next try."""
     draft.remove_shard(candidate)
     kept = next(shard for shard in draft.current_shards if shard.index == candidate.index)
     draft.set_shard(structs.replace(kept, moved_at=draft.now))

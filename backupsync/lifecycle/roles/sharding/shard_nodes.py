@@ -14,9 +14,9 @@ from backupsync.lifecycle.types import Replica, ShardIntent
 from backupsync.mirrors import MAX_MIRRORS
 
 SCHEDULER_SECONDS: Final = 5.0
-"""How long the creation of the shards waits for the scheduler to place a backup worker or find it
-unschedulable. That usually takes milliseconds, but does not happen while the worker's volume is being
-provisioned."""
+"""How long the shards wait for the scheduler's decision on a backup worker. That usually takes milliseconds,
+but does not come while the worker's volume is being provisioned.
+"""
 
 
 def shards_await_workers(draft: PlanBuilder) -> bool:
@@ -25,11 +25,7 @@ def shards_await_workers(draft: PlanBuilder) -> bool:
 
 
 def shards_created_at(draft: PlanBuilder) -> float:
-    """Return the Unix time from which the job's first shard pods may be created; 0 if they need not wait.
-
-    They wait for the workers to get nodes, so that they can be placed beside them. The result is infinite
-    while too few workers for training are scheduled.
-    """
+    """Return from when the first shard pods may be created; infinity while too few workers have nodes."""
     shards = draft.status.shards
     if not draft.observed.shards_follow_workers or not shards or any(shard.seen for shard in shards):
         return 0.0
@@ -72,11 +68,7 @@ def other_shards_per_node(draft: PlanBuilder, shard: ShardIntent) -> Counter[str
 
 
 def best_nodes(draft: PlanBuilder, shard: ShardIntent) -> list[str]:
-    """Return the nodes that suit `shard` best: the usable worker nodes with the fewest other shards.
-
-    A node is usable if it is ready, is not suspect or about to be removed, and no shard leaves or avoids it.
-    If the node of the worker whose rank equals the shard's index is among them, it comes first.
-    """
+    """Return the usable worker nodes with the fewest other shards, that of the same rank first."""
     avoided = set(draft.observed.suspect_nodes)
     for other in draft.status.shards:
         avoided.update((other.leaves, *other.avoid))
@@ -89,11 +81,7 @@ def best_nodes(draft: PlanBuilder, shard: ShardIntent) -> list[str]:
 
 
 def keeps_mirrors_apart(draft: PlanBuilder, shard: ShardIntent, node: str) -> bool:
-    """Whether placing `shard` on `node` leaves enough shards elsewhere to mirror all shards on that node.
-
-    A mirror is a second copy of a shard's weights on another shard. For a job without mirrors, the result is
-    always true.
-    """
+    """Whether placing `shard` on `node` leaves enough shards elsewhere to mirror all shards on that node."""
     there = other_shards_per_node(draft, shard)[node] + 1
     elsewhere = len(draft.current_shards) - there
     return not draft.spec.has_mirrors or there <= MAX_MIRRORS * elsewhere
@@ -112,12 +100,7 @@ def node_for(draft: PlanBuilder, shard: ShardIntent) -> str:
 
 
 def _would_stay_crowded(draft: PlanBuilder, shard: ShardIntent, node: str) -> bool:
-    """Whether placing `shard` on `node` would leave that node with too many shards for good.
-
-    That is so if fewer than `aggregation.workers` workers have nodes, and `node` already has as many shards
-    as it would get with that many workers. It is false with `mirrorShards`, which keeps a second copy of each
-    shard's weights, because shards can then move to workers that come later.
-    """
+    """Whether `node` would keep too many shards once N workers have nodes. Mirrored shards can move later."""
     workers = workers_per_node(draft)
     quorum = draft.spec.aggregation.workers
     if draft.spec.has_mirrors or workers.total() >= quorum:
@@ -127,6 +110,5 @@ def _would_stay_crowded(draft: PlanBuilder, shard: ShardIntent, node: str) -> bo
 
 
 def _workers(draft: PlanBuilder) -> list[Replica]:
-    """Return the pods of the current workers that have not exited and are not terminating."""
     pods = draft.replicas_of(member for member in draft.status.members if not member.candidate)
     return [pod for pod in pods if pod.phase != "Exited" and not pod.stopping]

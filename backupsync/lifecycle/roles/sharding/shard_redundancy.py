@@ -14,15 +14,11 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 
 _CONDITION: Final = "ShardsRedundant"
 _MAX_LISTED: Final = 4
-"""The most parts of the model for which a message says one by one which shard serves them. For more parts, it
-gives ranges."""
+"""For more parts than this, a message gives ranges."""
 
 
 def report_takeovers(draft: PlanBuilder, before: Sequence[PartStatus]) -> None:
-    """Emit events for the parts of the model that another shard took over, or their own shard regained.
-
-    `before` says which shards held the parts in the previous plan.
-    """
+    """Emit events for the parts that another shard has taken over, or that their own has regained."""
     pairs = list(zip(before, draft.status.parts, strict=False))
     if moved := [new for old, new in pairs if new.primary not in (old.primary, new.index)]:
         message = f"a shard is lost, slow or terminating, so {_servers(moved)}; no iteration was lost"

@@ -16,19 +16,16 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.lifecycle.types import MemberIntent, Replica, ReplicaId
 
 NO_ROOM_SECONDS: Final = 10.0
-"""How long a shard or the aggregator must have lacked a node or quota before one more pod is stopped to make
-room for it. This is the scheduler's longest backoff."""
+"""How long a pod must lack room before one more is stopped for it: the scheduler's longest backoff."""
 HEAD_START_SECONDS: Final = 2 * NO_ROOM_SECONDS
-"""How long shards that were stopped to make room for the aggregator wait before they start again. In that
-time their pods end, and the scheduler tries the aggregator's pod again."""
+"""How long shards that gave way wait, while their pods end and the scheduler retries the aggregator."""
 
 
 def make_room_for_aggregator(draft: PlanBuilder) -> None:
-    """Stop shards to make room for a new aggregator that cannot be scheduled because the nodes are full.
+    """Stop the shards on nodes without a worker, once for each new aggregator that finds the nodes full.
 
-    This affects the shards on nodes without a worker, once for each aggregator after the job's first. They
-    start again after a delay, and lose nothing, as no shard holds state while no aggregator runs. Pending
-    shards are replaced too, as they would take the room.
+    They lose nothing, as no shard holds state while no aggregator runs. Pending shards are replaced too, as
+    they would take the room.
     """
     aggregator = draft.replicas.get(draft.aggregator_id)
     if aggregator is None or aggregator.id.attempt == 1 or not finds_nodes_full(aggregator):
@@ -76,12 +73,7 @@ def _has_stopping_worker(draft: PlanBuilder) -> bool:
 
 
 def _free_quota(draft: PlanBuilder, shard: ReplicaId) -> None:
-    """Stop workers so that a shard that a ResourceQuota has refused can be created.
-
-    All backup workers are stopped at once. If the job may train with fewer than N workers, at least one is
-    stopped for each missing shard, down to the fewest that training needs. A worker that has already joined
-    the aggregator is never stopped.
-    """
+    """Stop workers that have not joined and that training can spare, so that a shard fits the quota."""
     workers = _workers_by_progress(draft)
     kept = draft.spec.aggregation.workers
     if draft.required_workers < kept and not draft.wait_until(_last_stop(draft) + NO_ROOM_SECONDS):
@@ -93,16 +85,14 @@ def _free_quota(draft: PlanBuilder, shard: ReplicaId) -> None:
 
 
 def _free_node(draft: PlanBuilder, shard: Replica) -> None:
-    """Make room for an unschedulable shard by stopping one scheduled worker, if training can spare one.
-
-    Unscheduled workers that training can do without are stopped too, as they would take the freed room.
-    """
+    """Make room for an unschedulable shard by stopping one scheduled worker, if training can spare one."""
     workers = _workers_by_progress(draft)
     spares = workers[draft.required_workers :]
     since = max(shard.created or 0.0, _last_stop(draft))
     if not spares or draft.wait_until(since + NO_ROOM_SECONDS):
         return
     scheduled = [worker for worker in workers if draft.replicas[worker.id].node]
+    # Unscheduled spares would take the freed room.
     leaving = [spare for spare in spares if spare not in scheduled]
     if len(scheduled) > draft.required_workers:
         leaving.append(_worker_leaving_most_room(draft, scheduled))
@@ -111,12 +101,7 @@ def _free_node(draft: PlanBuilder, shard: Replica) -> None:
 
 
 def _worker_leaving_most_room(draft: PlanBuilder, workers: list[MemberIntent]) -> MemberIntent:
-    """Choose which of `workers` to stop so that a shard can be scheduled.
-
-    It is on the usable node with the fewest shards, and among equal nodes the fewest workers. On that node,
-    it is the last in `workers`. The same node is thus chosen again if the shard needs the room of several
-    workers.
-    """
+    """Choose a worker on the usable node with the fewest shards, and then the fewest workers."""
     shard_counts = Counter(pod.node for pod in draft.running_replicas("shard"))
     worker_counts = workers_per_node(draft)
 
@@ -125,22 +110,16 @@ def _worker_leaving_most_room(draft: PlanBuilder, workers: list[MemberIntent]) -
         is_unusable = not pod.node_ready or bool(pod.notice)
         return is_unusable, shard_counts[pod.node], worker_counts[pod.node]
 
+    # The same node is chosen again if the shard needs the room of several workers.
     return min(reversed(workers), key=node_load)
 
 
 def _last_stop(draft: PlanBuilder) -> float:
-    """Return the Unix time at which a worker was last stopped to make room for another pod.
-
-    If a worker's restart backoff ends later, return that time instead.
-    """
     return max((history.retry_at for history in draft.status.ranks), default=0.0)
 
 
 def _workers_by_progress(draft: PlanBuilder) -> list[MemberIntent]:
-    """Return the current workers that have pods, those that are furthest in their start first.
-
-    The order is: joined, running, scheduled, and without a node.
-    """
+    """Return the workers that have pods, in the order joined, running, scheduled, and without a node."""
     pods = {pod.id: pod for pod in draft.running_replicas("worker")}
     members = [member for member in draft.status.members if member.id in pods and not member.candidate]
     members.sort(key=lambda m: (not pods[m.id].node, pods[m.id].phase == "Pending", not m.joined, m.rank))

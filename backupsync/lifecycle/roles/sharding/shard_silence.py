@@ -10,11 +10,7 @@ from backupsync.lifecycle.types import Replica, ReplicaId
 
 
 def is_aggregator_cut_off(draft: PlanBuilder, silence: ShardSilence) -> bool:
-    """Whether the aggregator's own node seems to be cut off from the network, rather than the shards.
-
-    That is assumed if all shards on other nodes have stopped responding, and they are on at least two nodes.
-    `silence` is the aggregator's report of unresponsive shards, and `draft` has this reconcile's pods.
-    """
+    """Whether the aggregator seems cut off, because all shards on two or more other nodes are silent."""
     own_node = _aggregator_node(draft)
     silent = _silent_pods(draft, silence)
     connected = (pod for pod in draft.running_replicas("shard") if pod.id in draft.shard_states)
@@ -23,10 +19,7 @@ def is_aggregator_cut_off(draft: PlanBuilder, silence: ShardSilence) -> bool:
 
 
 def describe_silence(draft: PlanBuilder) -> str:
-    """Say for which unresponsive shards training waits, and up to how long; empty if there are none.
-
-    `draft` has the job's state as this reconcile has observed it.
-    """
+    """Say for which unresponsive shards training waits, and up to how long; empty if there are none."""
     agg = draft.aggregator
     if agg is None or agg.shard_silence is None or not draft.silent_shards:
         return ""
@@ -38,11 +31,9 @@ def describe_silence(draft: PlanBuilder) -> str:
 
 
 def report_silence(draft: PlanBuilder, before: ShardSilence | None) -> None:
-    """Emit an event when training begins to wait for unresponsive shards, and when they have returned.
+    """Emit an event when training begins to wait for silent shards, and when they have returned.
 
-    The events go into `draft`, this reconcile's result. `before` is what the aggregator had reported at the
-    previous reconcile. The operator cannot reach an aggregator that is cut off, so it may learn of such a
-    wait only after its end.
+    The operator cannot reach an aggregator that is cut off, so it may learn of a wait only after its end.
     """
     agg = draft.aggregator
     if agg is None or (silence := agg.shard_silence) is None:

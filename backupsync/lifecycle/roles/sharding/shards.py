@@ -17,11 +17,7 @@ def candidate_for(draft: PlanBuilder, shard: ShardIntent) -> ShardIntent | None:
 
 
 def allocate_shard(draft: PlanBuilder, index: int, *, suspect: str = "") -> ShardIntent:
-    """Return a new parameter server shard for `index`, whose pod avoids the node `suspect`.
-
-    It gets the next attempt number, which tells it from its predecessors. The caller adds it to
-    `status.shards`.
-    """
+    """Return the next attempt of a shard, which avoids `suspect`. The caller adds it to the status."""
     attempt = draft.next_attempt(index, "shard")
     draft.update_history(index, "shard", attempts=attempt)
     avoid = suspect_nodes(draft.status.stragglers, draft.observed.suspect_nodes, draft.now, first=suspect)
@@ -31,11 +27,7 @@ def allocate_shard(draft: PlanBuilder, index: int, *, suspect: str = "") -> Shar
 
 
 def replace_shard(draft: PlanBuilder, shard: ShardIntent, *, suspect: str = "") -> ShardIntent:
-    """Replace a shard of the parameter server in the status, and return its successor.
-
-    That is the replacement that was already started beside it, unless there is none or it may never be
-    scheduled. Otherwise it is a new shard, whose pod avoids the node `suspect`.
-    """
+    """Replace a shard in the status, by its candidate if that can start, and return the successor."""
     candidate = candidate_for(draft, shard)
     draft.remove_shard(shard)
     if candidate is not None and _may_never_start(draft, candidate):
@@ -51,16 +43,12 @@ def replace_shard(draft: PlanBuilder, shard: ShardIntent, *, suspect: str = "") 
 
 
 def _may_never_start(draft: PlanBuilder, candidate: ShardIntent) -> bool:
-    """Whether a parameter server shard's replacement needs one particular node, and is not on it yet."""
     replica = draft.replicas.get(candidate.id)
     return candidate.requires_target and not candidate.joined and (replica is None or not replica.node)
 
 
 def assign_shards(draft: PlanBuilder) -> None:
-    """Before an aggregator starts, make the status list one parameter server shard per index in the spec.
-
-    Nothing changes while the aggregator exists, because it keeps the number of shards that it started with.
-    """
+    """List one shard for each index, unless an aggregator runs, which keeps its number of shards."""
     if draft.aggregator_id in draft.replicas:
         return
     count = draft.spec.aggregation.shard_replicas
@@ -76,10 +64,7 @@ def assign_shards(draft: PlanBuilder) -> None:
 
 
 def start_shards(draft: PlanBuilder) -> None:
-    """Start the parameter server shards that have no pod or process, each once its backoff has passed.
-
-    None starts while the shards have to wait for the aggregator, or for the workers to be scheduled.
-    """
+    """Start the missing shards, unless they wait for their backoff, the aggregator or the workers' nodes."""
     if aggregator_comes_first(draft):
         return
     if why := describe_shard_wait(draft):
@@ -100,10 +85,7 @@ def _choose_node(draft: PlanBuilder, shard: ShardIntent) -> None:
 
 
 def stop_unwanted_shards(draft: PlanBuilder) -> None:
-    """Kill the parameter server shards that the status no longer lists, such as replaced ones.
-
-    They have nothing to save, and a hung one ignores SIGTERM.
-    """
+    """Kill the shards that the status no longer lists. They have nothing to save, and may ignore SIGTERM."""
     wanted = {shard.id for shard in draft.status.shards}
     for replica in draft.running_replicas("shard"):
         if replica.id not in wanted:
