@@ -61,8 +61,7 @@ from backupsync.stragglers.types import (
 )
 
 ASSESSED_PHASES: Final = ("Training", "Evaluating")
-"""The phases of a job in which its workers are checked for slowness, because iterations run. In Evaluating,
-one worker evaluates while the others train."""
+"""The phases in which iterations run. In Evaluating, one worker evaluates while the others train."""
 
 
 def assess(
@@ -70,17 +69,8 @@ def assess(
 ) -> Assessment:
     """Assess every worker by the job's rule, and choose at most one remediation.
 
-    The result does not depend on the order of the workers, and bad samples never raise.
-
-    Args:
-        spec: The job's `spec.stragglers`.
-        scene: The job: its workers, its phase, and the rule that applies.
-        samples: Its latest metrics.
-        history: The history of the last assessment.
-        now: The time in Unix seconds.
-
-    Returns:
-        The assessment. Persist its history before applying its remediation, which is recorded in it.
+    The result does not depend on the order of the workers, and bad samples never raise. Persist its history
+    before applying its remediation, which is recorded in it.
     """
     job = scene  # the argument's name is public
     if job.rule is StragglerRule.THRESHOLD and history.break_even != BreakEvenHistory():
@@ -116,11 +106,7 @@ def assess(
 def _take_window(
     spec: StragglerSpec, job: JobView, samples: Samples, history: StragglerHistory, now: float
 ) -> tuple[Context, StragglerHistory, str]:
-    """Compare the workers' step times in the latest metrics window, and record the result once.
-
-    Returns the context for the straggler rules, the updated history, and why this window shows a job-wide
-    slowdown, which opens the circuit breaker that pauses replacements. The last is empty if there is none.
-    """
+    """Count the latest window once. Returns the context, the history, and why the breaker opens, if so."""
     is_new_window = is_fresh(samples, history)
     readings = readings_of(spec, job, samples)
     if is_new_window:
@@ -148,11 +134,7 @@ def _take_window(
 def _apply_threshold_rule(
     ctx: Context, stored: StragglerHistory, counted: StragglerHistory, *, is_new_window: bool, may_act: bool
 ) -> RuleResult:
-    """Judge each worker by how far its step time exceeds its peers', and choose a remediation.
-
-    `stored` is the job's straggler history from the last assessment, and `counted` is that history with the
-    latest metrics window added.
-    """
+    """Apply the rule Threshold. `counted` is the `stored` history with the latest window added."""
     verdicts = {reading.member.rank: diagnose(ctx, reading) for reading in ctx.readings}
     history = with_suspicions(ctx.job, stored, counted, ctx.now, verdicts)
     candidates = threshold_candidates(ctx, verdicts)
@@ -167,11 +149,7 @@ def _apply_threshold_rule(
 def _report(
     ctx: Context, samples: Samples, outcome: Outcome, result: RuleResult, why_breaker_opens: str
 ) -> Assessment:
-    """Build the final `Assessment` from what the job's straggler rule has decided.
-
-    This adds the job's events and conditions, and for each straggler that is neither restarted nor replaced,
-    the reason why.
-    """
+    """Add the job's events and conditions to the rule's result, and why each straggler stays."""
     decision = result.decision
     history, one_time_events = _one_time_events(ctx, decision.history)
     events = list(outcome.notices)
@@ -197,12 +175,7 @@ def _report(
 
 
 def _unassessed(job: JobView, outcome: Outcome, guard: str, why: str, samples: Samples) -> Assessment:
-    """Return the assessment of a job whose workers cannot be checked for slowness at the moment.
-
-    Every worker is `Uncertain`, with `why` as the explanation. No straggler is detected or cleared, and no
-    restart or replacement is started. Known stragglers get `guard` as the name of what blocks that. `outcome`
-    is the result of checking on the restart or replacement in progress, and is passed on.
-    """
+    """Return an assessment in which every worker is `Uncertain`, and known stragglers get `guard`."""
     records = _records_by_rank(outcome.history)
     verdicts = {}
     for rank, member in sorted(assessed_members(job).items()):
@@ -226,12 +199,7 @@ def _unassessed(job: JobView, outcome: Outcome, guard: str, why: str, samples: S
 
 
 def _without_break_even(history: StragglerHistory) -> StragglerHistory:
-    """Return a straggler history without the break-even rule's state, for a job on the threshold rule.
-
-    The break-even rule judges workers by the time that they have cost, and the threshold rule by their step
-    times. The stragglers that only the former has found are forgotten too, because the latter might never
-    declare them recovered.
-    """
+    """Remove the state of the rule BreakEven, and its stragglers, which Threshold might never clear."""
     ranks = tuple(record for record in history.ranks if record.streak or not record.straggler)
     return structs.replace(history, ranks=ranks, break_even=BreakEvenHistory())
 
@@ -241,10 +209,7 @@ def _records_by_rank(history: StragglerHistory) -> dict[int, RankRecord]:
 
 
 def _one_time_events(ctx: Context, history: StragglerHistory) -> tuple[StragglerHistory, list[Event]]:
-    """Return the updated history, and the once-per-job events that are due and not yet emitted.
-
-    The history records these events, so that they are not emitted again.
-    """
+    """Return the once-per-job events that are due, with the history that records them."""
     events = []
     for key, event in job_events(ctx.spec, ctx.job, history, ctx.windows_left):
         if key not in history.told:
@@ -254,10 +219,7 @@ def _one_time_events(ctx: Context, history: StragglerHistory) -> tuple[Straggler
 
 
 def _present_condition(history: StragglerHistory, verdicts: Mapping[int, WorkerHealth]) -> Condition:
-    """Return the job's StragglersPresent condition.
-
-    It is true from a straggler's detection until its recovery, even if the worker restarts meanwhile.
-    """
+    """Return StragglersPresent, which is true from detection until recovery, even across restarts."""
     condition = partial(Condition, type="StragglersPresent")
     if ranks := [record.rank for record in history.ranks if record.straggler and record.rank in verdicts]:
         message = f"stragglers that have not recovered: {name_workers(ranks)}"
@@ -291,11 +253,7 @@ def _metrics_condition(samples: Samples, rule: StragglerRule) -> Condition:
 def rank_events(
     before: StragglerHistory, after: StragglerHistory, verdicts: Mapping[int, WorkerHealth]
 ) -> Iterator[Event]:
-    """Yield an event for each worker that has become a straggler, or has recovered, since `before`.
-
-    `verdicts` has the workers' health by rank; a worker that it lacks gets no event. This is for the
-    threshold rule, which compares step times. The break-even rule has its own events.
-    """
+    """Under the rule Threshold, yield an event for each worker that has become slow or has recovered."""
     earlier_records = _records_by_rank(before)
     for record in after.ranks:
         earlier = earlier_records.get(record.rank, RankRecord(rank=record.rank, attempt=0))
@@ -310,10 +268,7 @@ def rank_events(
 
 
 def follows_rank_events(ctx: Context, before: StragglerHistory, after: StragglerHistory) -> Iterator[Event]:
-    """Yield a warning for each worker that has just turned out to be slow on a second node too.
-
-    The cause is then likely to be the worker's own data, volume or code, and not its node.
-    """
+    """Yield a warning for each worker that has just turned out to be slow on a second node too."""
     reported_ranks = {record.rank for record in before.ranks if len(record.places) > 1}
     for record in after.ranks:
         if len(record.places) > 1 and record.rank not in reported_ranks:
@@ -331,10 +286,7 @@ def follows_rank_events(ctx: Context, before: StragglerHistory, after: Straggler
 
 
 def breaker_events(before: StragglerHistory, after: StragglerHistory, why: str) -> Iterator[Event]:
-    """Yield an event if a job-wide slowdown has begun or ended between two straggler histories.
-
-    Such a slowdown opens the circuit breaker, which pauses restarts and replacements. `why` describes it.
-    """
+    """Yield an event if the job-wide slowdown that `why` describes has begun or ended."""
     if after.breaker_open and not before.breaker_open:
         message = f"{why}, so no straggler is restarted or replaced until the job-wide slowdown ends"
         yield Event(kind="Warning", reason=reasons.STRAGGLERS_JOB_WIDE, message=message)
@@ -346,11 +298,7 @@ def breaker_events(before: StragglerHistory, after: StragglerHistory, why: str) 
 def job_events(
     spec: StragglerSpec, job: JobView, history: StragglerHistory, windows_left: float | None
 ) -> Iterator[tuple[str, Event]]:
-    """Yield the once-per-job events that apply now, each with a key for recording that it was emitted.
-
-    They say that the job is too short for straggler detection, or that its workers compete for CPU.
-    `windows_left` is the number of metrics windows until training ends, or None if it is unknown.
-    """
+    """Yield, each with a key, the events that the job is too short or that its workers compete for CPU."""
     needed = windows_needed(spec, job.backups)
     is_short = windows_left is not None and history.windows + windows_left < needed
     if is_short and job.rule is StragglerRule.THRESHOLD:

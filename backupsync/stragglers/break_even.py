@@ -15,43 +15,31 @@ from backupsync.stragglers.types import JobView, RankRecord
 from backupsync.waiting.slow_workers import LASTING_SECONDS, SlowWorker
 
 PRICE_MULTIPLE: Final = 2.0
-"""A lastingly slow worker is due for replacement once the time that it has cost the job reaches this multiple
-of the time that a replacement costs. A value of 1 would waste the least time in the worst case, but twice as
-many slowdowns that end by themselves would cause a replacement."""
+"""A worker is due once its lost time reaches this multiple of the price. 1 would waste the least in the worst
+case, but twice as many slowdowns that end by themselves would cause a replacement.
+"""
 MIN_PRICE_SECONDS: Final = 30.0
-"""The least time that replacing a slow pod is assumed to cost the job. A new pod that starts beside the old
-one hardly stops training, so without this floor, every burst of a noisy neighbour would replace a pod."""
+"""A surge hardly stops training. Without this floor, every burst of a noisy neighbour would replace a pod."""
 FAILURE_FACTOR: Final = 2.0
-"""The factor by which the assumed cost of replacing a slow pod grows with each replacement that did not help.
-The increase lasts until one helps, or the period of `stragglers.budget` has passed."""
+"""The growth of the price with each useless replacement, until one helps or the budget's period ends."""
 RETRY_MULTIPLE: Final = 16.0
-"""A worker that stayed slow after a replacement is replaced again only once it has cost the job this multiple
-of a replacement's cost. Two slow nodes in a row may be bad luck, and a useless try then adds only a sixteenth
-to the lost time."""
+"""A worker that stayed slow is replaced again at this multiple of the price. Two slow nodes in a row may be
+bad luck, and a useless try then adds only a sixteenth to the lost time.
+"""
 RETRY_GROWTH: Final = 4.0
-"""A worker that stays slow must cost the job a certain time before it is replaced again. That time grows by
-this factor with each useless replacement after the first, so a worker that is slow on every node is replaced
-only a few times in a long job."""
+"""That multiple grows by this with each further try, so a worker that is slow everywhere moves seldom."""
 _PROCESS_CAUSES: Final = frozenset({"throttling"})
-"""The causes of slowness that lie in the process, and not in its node. All workers have the same CPU limit,
-so one that alone reaches it runs something else in its container."""
+"""All workers have the same CPU limit, so one that alone reaches it runs something else in its container."""
 
 
 def move_price(configured_seconds: float | None, start_seconds: float, useless_moves: int) -> float:
-    """Return the seconds that replacing the pod of a worker or the aggregator is assumed to cost.
-
-    This is `configured_seconds`, or else `start_seconds` but at least `MIN_PRICE_SECONDS`. It doubles with
-    each of the `useless_moves`, the earlier replacements that did not help.
-    """
+    """Return the seconds that replacing the pod of a worker or the aggregator is assumed to cost."""
     base = configured_seconds or max(MIN_PRICE_SECONDS, start_seconds)
     return base * FAILURE_FACTOR**useless_moves
 
 
 def retry_threshold(spec: StragglerSpec, job: JobView, record: RankRecord) -> float:
-    """Return the seconds that a worker must cost the job before it is replaced once more.
-
-    This applies to a worker whose last replacement did not make it faster.
-    """
+    """Return what a worker must cost the job before it is replaced again, after a useless replacement."""
     price = move_price(spec.replacement_seconds, job.pause_seconds, useless_moves=0)
     return RETRY_MULTIPLE * price * RETRY_GROWTH ** max(0, record.useless_moves - 1)
 
@@ -62,23 +50,14 @@ def is_lasting(worker: SlowWorker) -> bool:
 
 
 def due_groups(job: JobView, workers: Sequence[SlowWorker], price: float) -> Iterator[Sequence[SlowWorker]]:
-    """Yield the groups of slow workers that have cost the job enough time to be replaced now.
-
-    A group is replaced together, such as the slow workers on one node. It is due once its lost time reaches
-    `PRICE_MULTIPLE` times `price`, the seconds that a replacement costs. Workers that have been slow only
-    briefly are left out.
-    """
+    """Yield the groups of lastingly slow workers that have cost enough to be replaced together now."""
     for group in replaced_together(job, list(filter(is_lasting, workers))):
         if sum(worker.lost_seconds for worker in group) >= PRICE_MULTIPLE * price:
             yield group
 
 
 def repays_at_rate(lost_share: float, price: float, seconds_left: float | None) -> bool:
-    """Whether a replacement would save at least its cost, `price` seconds, before training ends.
-
-    `lost_share` is the fraction of the job's time that the slowdown wastes. True if `seconds_left` is
-    unknown.
-    """
+    """Whether saving `lost_share` of the time repays `price` before training ends, or that is unknown."""
     return seconds_left is None or lost_share * seconds_left >= price
 
 
@@ -88,11 +67,7 @@ def loss_rate(group: Sequence[SlowWorker]) -> float:
 
 
 def missed_saving(job: JobView, workers: Sequence[SlowWorker], price: float) -> float:
-    """Return the seconds that the job would have saved by now, had it replaced these slow workers.
-
-    This assumes that a replacement costs `price` seconds, and began as soon as the slowdown had lasted
-    `LASTING_SECONDS` and had cost the job `PRICE_MULTIPLE` times that price.
-    """
+    """Return the seconds that the job would have saved by now, had it replaced these workers when due."""
     saving = 0.0
     for group in due_groups(job, workers, price):
         before_lasting = loss_rate(group) * LASTING_SECONDS
@@ -103,19 +78,12 @@ def missed_saving(job: JobView, workers: Sequence[SlowWorker], price: float) -> 
 
 
 def points_to_process(cause: str, record: RankRecord) -> bool:
-    """Whether restarting a slow worker's process in its pod is likely to help.
-
-    That is so if the `cause` of its slowness is throttling by its CPU limit, and `record`, its rank's
-    history, shows that the same process was fast earlier.
-    """
+    """Whether a restart is likely to help: the cause lies in the process, which was fast earlier."""
     return cause in _PROCESS_CAUSES and record.was_fast
 
 
 def replaced_together(job: JobView, workers: Sequence[SlowWorker]) -> list[Sequence[SlowWorker]]:
-    """Group the slow workers that would be replaced together, at the cost of a single replacement.
-
-    A group is the slow workers of one node, or all of them if any replacement restarts the whole job.
-    """
+    """Group the slow workers that one price replaces: those of a node, or all if the whole job restarts."""
     if job.restarts_all or len(workers) < 2:
         return [workers] if workers else []
     domains = job.fault_domains()

@@ -28,12 +28,10 @@ def apply_break_even_rule(
     is_new_window: bool,
     may_act: bool,
 ) -> RuleResult:
-    """Judge each worker by the time it has cost the job, and choose a restart or replacement if one pays.
+    """Judge each worker by its lost time, and choose a remediation if one pays.
 
-    Returns the workers' health, the events about it, and that choice. `stored` is the job's straggler history
-    from the last assessment, and `counted` is that history with the latest metrics window added.
-    `is_new_window` says that no earlier assessment has seen that window. Nothing is chosen unless `may_act`
-    is set and there are new measurements.
+    `counted` is the `stored` history with the latest window added. Nothing is chosen unless `may_act` is set
+    and there are new measurements.
     """
     records = BreakEvenRecords(ctx, samples, counted)
     records.update_ranks()
@@ -51,12 +49,7 @@ def apply_break_even_rule(
 
 
 def _health(records: BreakEvenRecords, reading: Reading) -> WorkerHealth:
-    """Return one worker's health under the break-even rule, with an explanation.
-
-    That rule judges a worker by its slowdown and by the time that it has cost the job, which the aggregator
-    measures. If only the fixed thresholds on step times find the worker slow, their diagnosis is returned
-    instead.
-    """
+    """Return a worker's health by its lost time, or by the thresholds if only they find it slow."""
     ctx = records.context
     member = reading.member
     worker = records.slow_workers.get(member.rank)

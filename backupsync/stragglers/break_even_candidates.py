@@ -14,13 +14,7 @@ from backupsync.waiting.slow_workers import SlowWorker
 
 
 def break_even_candidates(records: BreakEvenRecords, verdicts: Mapping[int, WorkerHealth]) -> list[Candidate]:
-    """Return the slow workers that are due for a restart or replacement under the break-even rule.
-
-    A worker is due once the time lost to it outweighs the cost of replacing it, or once its step times have
-    exceeded the job's straggler thresholds. The latter come first. Limits such as the budget for replacements
-    may still keep a listed worker. `records` has the job's measurements and straggler history, and `verdicts`
-    each rank's health.
-    """
+    """Return the workers that are due, first those that exceed the thresholds. Guards may still keep them."""
     ctx = records.context
     candidates: dict[int, Candidate] = {}
     for candidate in threshold_candidates(ctx, verdicts):
@@ -45,11 +39,7 @@ def break_even_candidates(records: BreakEvenRecords, verdicts: Mapping[int, Work
 def _companions(
     job: JobView, replaceable: Sequence[SlowWorker], due_ranks: Collection[int]
 ) -> dict[int, tuple[int, ...]]:
-    """Map each of `due_ranks` to the other ranks that should be replaced at the same time.
-
-    These are the slow workers in `replaceable` that share its node, or all of them if a replacement restarts
-    the whole job. A job that a queue has admitted replaces one worker at a time, so it has none.
-    """
+    """Map each due rank to the slow ranks that are replaced with it. A queued job replaces one at a time."""
     if job.is_queued:
         return dict.fromkeys(due_ranks, ())
     domains = job.fault_domains()
@@ -62,11 +52,9 @@ def _companions(
 
 
 def _confirmed_workers(records: BreakEvenRecords) -> tuple[list[SlowWorker], list[SlowWorker]]:
-    """Split the workers that have been slow for long enough into two lists: replaceable and blocked.
+    """Split the confirmed slow workers into replaceable and blocked ones, the costliest first.
 
-    A worker is blocked by a limit on how often workers are replaced, or because too many are slow at once.
-    One whose restart or replacement has yet to show its effect is in neither list. Each list begins with the
-    worker that has cost the most time, or with the slowest while replacement pods find no room.
+    One whose remediation has yet to show its effect is in neither list.
     """
     ctx = records.context
     history = records.history
@@ -88,12 +76,7 @@ def _confirmed_workers(records: BreakEvenRecords) -> tuple[list[SlowWorker], lis
 def _due(
     records: BreakEvenRecords, workers: Sequence[SlowWorker], verdicts: Mapping[int, WorkerHealth]
 ) -> Iterator[Candidate]:
-    """Yield a candidate for each of `workers` whose cost in lost time outweighs that of replacing it.
-
-    Workers that would be replaced together are judged together. A candidate's `guard` says if it must stay
-    after all, for example because training ends soon. `records` has the job's measurements and straggler
-    history, and `verdicts` each rank's health.
-    """
+    """Yield a candidate for each worker whose group's lost time outweighs the price."""
     for group in break_even.due_groups(records.context.job, workers, records.price):
         loss_rate = break_even.loss_rate(group)
         together = ""
@@ -126,11 +109,7 @@ def _guard(records: BreakEvenRecords, rank: int, loss_rate: float) -> GuardRefus
 
 
 def _restarts_first(records: BreakEvenRecords, verdict: WorkerHealth) -> bool:
-    """Whether to try restarting the slow worker of `verdict` in its pod before the pod is replaced.
-
-    That is tried only if the cause seems to lie in its process, its replacement is not urgent, and there are
-    enough backup workers to cover for all slow workers meanwhile.
-    """
+    """Whether to try a restart first: the cause seems to lie in the process, and backups cover meanwhile."""
     record = records.ranks[verdict.rank]
     slow_count = max(1, len(records.slow_workers))  # only the thresholds may have found this one
     is_covered = not record.urgent and slow_count <= records.context.job.backups

@@ -17,10 +17,7 @@ def name_worker(member: MemberView) -> str:
 
 
 def describe_cost(worker: SlowWorker, price: float) -> str:
-    """Return words such as `is 2 times slower and has cost the job 90 s; a new pod costs 30 s`.
-
-    The caller puts the slow worker's name in front. `price` is the seconds that a new pod costs.
-    """
+    """Return words such as `is 2 times slower and has cost the job 90 s; a new pod costs 30 s`."""
     return (
         f"is {worker.slowdown:.3g} times slower and has cost the job {worker.lost_seconds:,.0f} s; a new pod "
         f"costs {price:,.0f} s"
@@ -30,11 +27,9 @@ def describe_cost(worker: SlowWorker, price: float) -> str:
 def describe_slow(
     job: JobView, worker: SlowWorker, price: float, *, shared_lost_seconds: float, misses_saving: bool
 ) -> str:
-    """Return the text that explains a slow worker: its slowdown, its cost, the cause and the fix.
+    """Explain a slow worker: its slowdown, its cost, the cause and the fix.
 
-    `price` is the seconds that a replacement costs. `shared_lost_seconds` is the time that the job has lost
-    to this worker and to those that would be replaced with it. `misses_saving` means that the job would
-    replace the worker if `stragglers.mode` were Enforce.
+    `shared_lost_seconds` includes the workers that would be replaced with it.
     """
     title, remedy = CAUSES[worker.cause]
     text = f"it {describe_cost(worker, price)}"
@@ -60,11 +55,7 @@ def _when_replacement_pays(price: float) -> str:
 def describe_not_slow(
     member: MemberView, follow_up: FollowUp | None, *, is_alone: bool, is_compared: bool
 ) -> tuple[State, str]:
-    """Return the health state of a worker that is not known to be slow, and a sentence that explains it.
-
-    `follow_up` is set if its rank's restart or replacement is still being checked. `is_alone` means that the
-    job has no other worker, and `is_compared` that the aggregator has compared the workers at least once.
-    """
+    """Return the state of a worker that is not known to be slow, and a sentence that explains it."""
     if is_alone:
         return "Uncertain", "there is no other worker to compare it with"
     if not is_compared:
@@ -77,10 +68,7 @@ def describe_not_slow(
 
 
 def detected_event(member: MemberView, verdict: WorkerHealth, price: float) -> Event:
-    """Return the warning event for a new straggler.
-
-    `verdict` is the assessment of its health, and `price` the seconds that replacing it would cost.
-    """
+    """Return the warning event for a new straggler."""
     if verdict.lost_seconds is None:  # only the thresholds have found it
         message = f"{name_worker(member)}: {verdict.reason}"
     else:

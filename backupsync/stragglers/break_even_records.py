@@ -37,29 +37,27 @@ from backupsync.stragglers.types import (
 from backupsync.waiting.slow_workers import SlowWorker
 
 BREAKER_BLOCKS: Final = 5
-"""For how many blocks (of up to 20 iterations) replacements stay paused after too many workers were slow at
-once, except for a worker that is clearly slower than the rest. These workers do not all recover in the same
-block, and the last ones would otherwise be replaced."""
+"""How long the breaker stays open. The slow workers do not all recover in the same block, and the last ones
+would otherwise be replaced.
+"""
 STANDS_OUT: Final = 1.15
-"""While too many workers are slow at once, a worker is replaced only if its slowdown is at least this
-multiple of the slow workers' median. In a small job, one unusually fast machine makes all the others look
-slow."""
+"""While the breaker is open, a worker is replaced only at this multiple of the slow workers' median slowdown.
+In a small job, one unusually fast machine makes all the others look slow.
+"""
 ANOTHER_FAULT: Final = 1.15
-"""If a replacement pod's slowdown exceeds the old pod's by more than this factor, it is taken to have a fault
-of its own, and not a slowness that follows the worker from node to node. Even the old node would then be
-better."""
+"""A new pod that is slower than the old one by this factor has a fault of its own, and not a slowness that
+follows the worker. Even the old node would then be better.
+"""
 COLD_CACHE_SECONDS: Final = 600.0
-"""For how long a replacement pod may load its data slowly before the replacement counts as failed. Until
-then, it may only be filling the caches of its node."""
+"""How long a new pod may load data slowly, as it fills its node's caches, before it counts as failed."""
 
 
 class BreakEvenRecords:
     """Updates a working copy of a job's straggler history during one assessment by the break-even rule.
 
-    That rule replaces a slow pod once the time lost to it outweighs the cost of replacing it.
-    `break_even_assessment.py` creates one per assessment, and calls `update_ranks` before `update_job`. It is
-    pure: it changes none of its inputs, and `history` and `events` are its only results. A later reconcile
-    may assess the same samples again, so each block of iterations must be counted only once.
+    Call `update_ranks` before `update_job`. It changes none of its inputs, and `history` and `events` are its
+    only results. A later reconcile may assess the same samples again, so each block must be counted only
+    once.
     """
 
     def __init__(self, ctx: Context, samples: Samples, history: StragglerHistory) -> None:
@@ -74,8 +72,7 @@ class BreakEvenRecords:
         """By rank, the current workers that the aggregator finds slow."""
         groups = break_even.replaced_together(ctx.job, list(self.slow_workers.values()))
         self.shared_lost_seconds: dict[int, float] = {}
-        """By rank, the seconds that a slow worker has cost the job, together with the workers that would be
-        replaced with it."""
+        """By rank, a slow worker's lost time together with those that would be replaced with it."""
         for group in groups:
             lost_seconds = sum(worker.lost_seconds for worker in group)
             self.shared_lost_seconds |= {worker.rank: lost_seconds for worker in group}
@@ -105,11 +102,7 @@ class BreakEvenRecords:
 
     @property
     def context(self) -> Context:
-        """The inputs for choosing which straggler to restart or replace.
-
-        They include each rank's updated record of whether it is a straggler, and the seconds of training time
-        that each slow worker has cost.
-        """
+        """The inputs for choosing a remediation, with the updated records and lost times."""
         return structs.replace(self._ctx, records=self.ranks, lost_seconds=self.shared_lost_seconds)
 
     @property
@@ -118,10 +111,7 @@ class BreakEvenRecords:
         return self._state.price
 
     def update_ranks(self) -> None:
-        """Update which ranks are stragglers, and check whether earlier restarts and replacements helped.
-
-        The assumed cost of the next replacement is recomputed too.
-        """
+        """Update the price, the follow-ups, and which ranks are stragglers."""
         self._update_price()
         for follow_up in list(self.follow_ups.values()):
             self._check(follow_up)
@@ -129,11 +119,7 @@ class BreakEvenRecords:
             self._update_record(reading)
 
     def update_job(self, stored: StragglerHistory, verdicts: Mapping[int, WorkerHealth]) -> None:
-        """Add events for new stragglers, and update the straggler state that concerns the whole job.
-
-        That includes the nodes suspected of being slow, and whether too many workers are slow at once.
-        `stored` is the history from before this assessment, and `verdicts` has each worker's health, by rank.
-        """
+        """Announce new stragglers, and update the suspected nodes and the breaker."""
         earlier_stragglers = {record.rank for record in stored.ranks if record.straggler}
         stragglers = {rank for rank in verdicts if self.ranks[rank].straggler}
         for rank in sorted(stragglers):
@@ -146,10 +132,7 @@ class BreakEvenRecords:
         self._history = with_suspicions(self._ctx.job, stored, self.history, self._ctx.now, verdicts)
 
     def begin_follow_ups(self, remedy: Remediation, history: StragglerHistory) -> None:
-        """Start watching the ranks that `remedy` restarts or replaces, to learn whether it helps.
-
-        `history` must already record `remedy`. It becomes the working copy that this object updates.
-        """
+        """Start to watch whether `remedy` helps. `history` must record it, and becomes the working copy."""
         self._history = history
         self.ranks = {record.rank: record for record in history.ranks}
         for rank in (remedy.rank, *remedy.others):
@@ -169,20 +152,14 @@ class BreakEvenRecords:
             )
 
     def exceeds_thresholds(self, rank: int) -> bool:
-        """Whether the rank's current process is a straggler by its step times alone.
-
-        They must have been far above its peers' for enough metrics windows in a row.
-        """
+        """Whether the rank's current process is a straggler by its step times alone."""
         record = self.ranks.get(rank)
         if record is None or not self.readings[rank].is_process_of(record):
             return False
         return record.straggler and record.streak >= required_slow_windows(self._ctx.window, record)
 
     def is_one_of_many(self, rank: int) -> bool:
-        """Whether too many workers are slow at once, and this one is not clearly slower than the rest.
-
-        Such a worker is not replaced.
-        """
+        """Whether too many workers are slow at once, and this one is not clearly slower than the rest."""
         return bool(self._state.breaker_blocks) and self._slowdown(rank) < STANDS_OUT * self._typical_slowdown
 
     def is_being_measured(self, rank: int) -> bool:
@@ -191,10 +168,7 @@ class BreakEvenRecords:
         return follow_up is not None and is_new_process(follow_up, self.readings[rank].member)
 
     def misses_saving(self) -> bool:
-        """Whether the job would replace slow workers, and so save time, if only its mode were Enforce.
-
-        That is so if `stragglers.mode` is another one, and nothing else about the job prevents replacements.
-        """
+        """Whether the job would replace slow workers, and so save time, if only its mode were Enforce."""
         job = self._ctx.job
         if job.no_restart or job.paused or job.starving or self._state.breaker_blocks:
             return False
@@ -219,21 +193,13 @@ class BreakEvenRecords:
         return max(by_thresholds, self.slow_workers.get(rank, SlowWorker()).slowdown)
 
     def _update_price(self) -> None:
-        """Recompute the seconds that the next replacement is assumed to cost.
-
-        Each replacement that did not help raises that cost for the period of `stragglers.budget`.
-        """
         spec = self._ctx.spec
         failures = tuple(at for at in self._state.failures if self._ctx.now - at < spec.budget.period_seconds)
         price = break_even.move_price(spec.replacement_seconds, self._ctx.job.pause_seconds, len(failures))
         self._state = structs.replace(self._state, failures=failures, price=price)
 
     def _check(self, follow_up: FollowUp) -> None:
-        """Check whether an earlier restart or replacement has helped, and add an event once that is known.
-
-        If it has, the rank counts as recovered. A replacement that has not raises the assumed cost of the
-        next.
-        """
+        """Check whether an earlier remediation has helped, and add an event once that is known."""
         rank = follow_up.rank
         reading = self.readings.get(rank)
         if reading is None and rank < self._ctx.job.workers + self._ctx.job.backups:
@@ -271,11 +237,7 @@ class BreakEvenRecords:
         return measure is None or measure.slow
 
     def _successors(self, follow_up: FollowUp) -> list[int]:
-        """Return the ranks whose speed shows whether a restart or replacement has helped.
-
-        That is the remediated rank. If all workers restarted, it is also any rank that now runs on the slow
-        node, except in a queued job.
-        """
+        """Return the ranks whose speed shows whether a remediation has helped."""
         job = self._ctx.job
         # In a queued job, the other workers on that node are only waiting for their turn.
         may_inherit = job.restarts_all and not job.is_queued and bool(follow_up.node)
@@ -302,10 +264,7 @@ class BreakEvenRecords:
         )
 
     def _suspect_again(self, record: RankRecord) -> None:
-        """Mark the nodes on which a rank was slow as suspect again, now that it is fast on another node.
-
-        They had been cleared, because the rank seemed to be slow wherever it ran.
-        """
+        """Suspect a rank's earlier nodes again, which were cleared when it seemed to be slow everywhere."""
         if len(record.places) < 2 or not self._ctx.job.nodes_known:
             return
         fast_node = self.readings[record.rank].member.node
@@ -335,38 +294,27 @@ class BreakEvenRecords:
         self.ranks[rank] = record
 
     def _count_fast_block(self, record: RankRecord) -> RankRecord:
-        """Return a former straggler's record with one more block of iterations at normal speed counted.
-
-        With the last of `FOLLOW_UP_BLOCKS` such blocks, the worker counts as recovered, and an event says so.
-        """
+        """Count one more block at normal speed. The last of `FOLLOW_UP_BLOCKS` completes the recovery."""
         if record.fast_blocks + 1 < FOLLOW_UP_BLOCKS:
             return structs.replace(record, fast_blocks=record.fast_blocks + 1)
         self.events.append(recovered_event(self.readings[record.rank].member))
         return _recovered(record)
 
     def _announce(self, rank: int, verdict: WorkerHealth) -> None:
-        """Add the event that a rank is a straggler, unless it was already emitted for this slowdown."""
         record = self.ranks[rank]
         if reasons.STRAGGLER_DETECTED not in record.told:
             self.ranks[rank] = structs.replace(record, told=(*record.told, reasons.STRAGGLER_DETECTED))
             self.events.append(detected_event(self.readings[rank].member, verdict, self.price))
 
     def _with_place(self, record: RankRecord, member: MemberView) -> RankRecord:
-        """Return a slow rank's record with its current node noted as the one on which it is slow.
-
-        A record that already lists several nodes, after a replacement that did not help, is returned
-        unchanged. If the job's nodes are unknown, the worker's attempt number stands for its node.
-        """
+        """Note the node on which a rank is slow, unless a useless replacement has left several on record."""
         place = place_of(self._ctx.job, member)
         if not place or place in record.places or len(record.places) > 1:
             return record
         return structs.replace(record, places=(place,))
 
     def _update_mark(self, *, is_same: bool, any_slow: bool) -> None:
-        """Record the job's progress whenever its set of stragglers changes, or clear it if there are none.
-
-        The job's throughput with these stragglers is later measured from that point.
-        """
+        """Mark the progress at each change of the stragglers, from which their throughput is measured."""
         mark = self._state.slow_since
         if not any_slow:
             mark = None
@@ -375,10 +323,7 @@ class BreakEvenRecords:
         self._state = structs.replace(self._state, slow_since=mark)
 
     def _end_needless_wait(self) -> None:
-        """Clear the note that replacements wait for room in the cluster, if none is wanted any more.
-
-        That is so once all stragglers have recovered, or the job no longer replaces any.
-        """
+        """Clear the note that replacements wait for room in the cluster, if none is wanted any more."""
         has_stragglers = any(record.told for record in self.ranks.values())
         is_enforcing = self._ctx.spec.mode is StragglerMode.ENFORCE and not self._ctx.job.paused
         if self._history.under_way is None and not (has_stragglers and is_enforcing):

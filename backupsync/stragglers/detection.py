@@ -15,47 +15,33 @@ from backupsync.stragglers.types import JobView, MemberView, RankRecord, Straggl
 MAD_TO_DEVIATION: Final = 1.4826
 """Converts a median absolute deviation (MAD) to the standard deviation of a normal distribution."""
 MAX_PLACES: Final = 2
-"""How many of the nodes on which a worker was slow are remembered, if fixed thresholds decide on replacements
-(`StragglerRule.THRESHOLD`). Two suffice to show that the cause is the worker and not its node."""
+"""Under the rule Threshold, two slow nodes suffice to show that the cause is the worker."""
 
 
 class Reading(Struct, frozen=True, kw_only=True):
-    """One worker's metrics for the latest metrics window, the period over which workers are compared.
-
-    A window without data counts neither for nor against the worker.
-    """
+    """One worker's metrics for the latest window. One without data counts neither for nor against it."""
 
     member: MemberView
     start: int = 0
-    """How often the worker was restarted in its pod. The job's status and the aggregator's metrics both count
-    that, and this is the higher number."""
+    """The worker's restarts in place, by the status or the metrics, whichever has more."""
     sample: WorkerSample | None = None
-    """The worker's metrics; None if it did not take part in the latest metrics window."""
+    """None if the worker did not take part in the window."""
     gap: str = ""
     """Why the worker's speed is unknown in this metrics window, in words; empty if it is known."""
 
     def is_process_of(self, record: RankRecord) -> bool:
-        """Whether a detection record is about the worker's current process.
-
-        It is not if the worker has since been replaced, or restarted in its pod.
-        """
+        """Whether the worker has been neither replaced nor restarted since `record`."""
         return (record.attempt, record.start) == (self.member.attempt, self.start)
 
 
 def assessed_members(job: JobView) -> dict[int, MemberView]:
-    """Return by rank the workers that are checked for slowness.
-
-    That is each rank's newest worker, leaving out replacements that have not taken over yet.
-    """
+    """Return each rank's newest worker that is not a candidate."""
     by_attempt = sorted(job.members, key=lambda member: member.attempt)
     return {member.rank: member for member in by_attempt if not member.candidate}
 
 
 def readings_of(spec: StragglerSpec, job: JobView, samples: Samples) -> tuple[Reading, ...]:
-    """Return each worker's metrics for the latest metrics window, ordered by rank.
-
-    Replacements that have not taken over yet are left out.
-    """
+    """Return the latest metrics of the assessed workers, ordered by rank."""
     by_worker = {(sample.rank, sample.attempt): sample for sample in samples.workers}
     return tuple(
         _reading(spec, member, by_worker.get((rank, member.attempt)), samples.window_id)
@@ -98,10 +84,8 @@ class BusyTimeLimits(Struct, frozen=True):
     """The step times, in seconds, above which one worker is slow and below which it has recovered."""
 
     median: float
-    """The median step time of the worker's peers, in seconds."""
     slow: float
     recovered: float
-    """The step time in seconds at or below which a straggler counts as being as fast as its peers."""
 
 
 class Measurement(Struct, frozen=True, kw_only=True):
@@ -111,12 +95,9 @@ class Measurement(Struct, frozen=True, kw_only=True):
     limits: BusyTimeLimits
     slow: bool
     late: float | None
-    """The fraction of iterations in which the worker's gradient was late: the last one that the update
-    needed, dropped or missing. None if unknown."""
+    """The fraction of iterations in which the worker's gradient was late; None if unknown."""
     slow_and_late: bool | None
-    """Whether the worker is slow, and its gradient is late often enough to matter. Being slow suffices if the
-    backup workers cannot cover for all slow workers. None if the answer depends on a lateness that is
-    unknown."""
+    """Without slack, being slow suffices. None if the answer depends on a lateness that is unknown."""
 
     @property
     def ratio(self) -> float:
@@ -133,22 +114,16 @@ class WindowView(Struct, frozen=True, kw_only=True):
     """The comparison of all workers' step times in one metrics window."""
 
     measures: Mapping[int, Measurement]
-    """The measurement of every worker that can be assessed, by rank."""
     known: int
-    """The number of warmed-up workers with a known speed in this metrics window, even if they are too few to
-    compare."""
+    """The number of warmed-up workers with a known speed, even if they are too few to compare."""
     slow: int
-    """The number of workers that are slow in this metrics window, including those that were last seen slow
-    and have no data now."""
+    """The number of slow workers, including those that were last seen slow and have no data now."""
     slack: bool
-    """Whether the backup workers that can train cover for all slow workers, so training does not wait for
-    them."""
+    """Whether the backup workers that can train cover for all slow workers."""
     patience: int
-    """For how many metrics windows in a row a worker must now be slow to become a straggler. That depends on
-    whether the backup workers cover for all slow workers."""
+    """For how many windows in a row a worker must now be slow to become a straggler."""
     urgent_patience: int
-    """How many consecutive slow metrics windows make a worker a straggler, if it was detected while more
-    workers were slow than the job has backup workers."""
+    """The same for a worker that was detected while the job had no slack."""
     late_limit: float
 
 
@@ -195,11 +170,7 @@ def measure_window(
 
 
 def _is_excused(job: JobView, reading: Reading) -> bool:
-    """Whether a worker's step time is ignored because its own program runs an extra busy thread.
-
-    A new pod would run that thread too. This applies only if workers are replaced for the time that they have
-    cost the job (`StragglerRule.BREAK_EVEN`).
-    """
+    """Whether the rule BreakEven ignores a worker's own busy thread, which a new pod would run too."""
     has_busy_thread = reading.sample is not None and reading.sample.extra_busy_threads > 0
     return has_busy_thread and job.rule is StragglerRule.BREAK_EVEN
 
@@ -217,10 +188,7 @@ def is_warm(spec: StragglerSpec, reading: Reading, record: RankRecord | None) ->
 
 
 def limits_of(spec: StragglerSpec, busy: Iterable[float]) -> dict[float, BusyTimeLimits]:
-    """Map each worker's step time to the thresholds at which that worker is slow or has recovered.
-
-    The thresholds are computed from the other workers' times, so `busy` must have at least two.
-    """
+    """Map each step time to its thresholds, which come from the other times, so `busy` needs two or more."""
     ordered = sorted(busy)
     # The leave-one-out median has at most three values, so sort distances per median, not per worker.
     distances: dict[float, list[float]] = {}
@@ -247,11 +215,7 @@ def _limits(spec: StragglerSpec, median: float, mad: float) -> BusyTimeLimits:
 
 
 def late_limit_of(late: LateSpec, workers: int, backups: int) -> float:
-    """Return the fraction of iterations in which a slow worker must be late to become a straggler.
-
-    A gradient is late if it is the last one that the update needs, or is dropped or missing. `workers` does
-    not include the `backups`.
-    """
+    """Return the fraction of iterations in which a slow worker must be late to become a straggler."""
     # In each iteration, b + 1 gradients are late even if all workers are equally fast.
     ordinary = (backups + 1) / max(1, workers + backups)
     return min(late.maximum, max(late.minimum, late.factor * ordinary))
@@ -260,21 +224,16 @@ def late_limit_of(late: LateSpec, workers: int, backups: int) -> float:
 def _count_slow_without_data(
     readings: Sequence[Reading], records: Mapping[int, RankRecord], limits: Mapping[int, BusyTimeLimits]
 ) -> int:
-    """Count the workers that were last seen slow, and cannot be measured in this metrics window.
+    """Count the workers that were last seen slow, and cannot be measured in this window.
 
-    In short windows some slow workers complete too few mini-batches by chance. If they counted as healthy,
-    replacements would resume in the middle of a job-wide slowdown.
+    If they counted as healthy, replacements would resume in the middle of a job-wide slowdown.
     """
     unmeasured = [reading.member.rank for reading in readings if reading.member.rank not in limits]
     return sum(rank in records and records[rank].streak > 0 for rank in unmeasured)
 
 
 def _measure(reading: Reading, limits: BusyTimeLimits, late_limit: float | None) -> Measurement:
-    """Compare a worker's step time with `limits`, and how often its gradient is late with `late_limit`.
-
-    A gradient is late if it is the last one that the update needs, or is dropped or missing. `late_limit` is
-    a fraction of the iterations. Without it, every slow worker counts as late.
-    """
+    """Compare a worker with its limits. Without a `late_limit`, every slow worker counts as late."""
     busy = _busy(reading)
     is_slow = busy > limits.slow
     late_ratio = reading.sample.late_ratio if reading.sample is not None else None
@@ -308,11 +267,7 @@ def advance_window(
     history: StragglerHistory,
     readings: Sequence[Reading],
 ) -> StragglerHistory:
-    """Return the history moved on to the latest metrics window, before the workers are compared.
-
-    This counts each worker's warm-up and the windows that were missed. A resize of the job or a new
-    aggregator resets the counts.
-    """
+    """Count each worker's warm-up and missed windows. A resize or a new aggregator resets the counts."""
     is_resized = (history.workers, history.backups) != (job.workers, job.backups)
     # Each aggregator numbers its windows from 1, so a lower number also means a new aggregator.
     must_reset = is_resized or samples.epoch != history.epoch or samples.window_id < history.window_id
@@ -344,10 +299,7 @@ def count_window(
     readings: Sequence[Reading],
     history: StragglerHistory,
 ) -> StragglerHistory:
-    """Return the history with each rank's count of slow or normal metrics windows brought up to date.
-
-    A rank that has been slow for enough windows in a row is marked as a straggler.
-    """
+    """Count each rank's slow or normal windows, and mark those that have become stragglers."""
     members = {reading.member.rank: reading.member for reading in readings}
     are_all_slow = all_slow(job, history)
     ranks = tuple(
@@ -358,29 +310,19 @@ def count_window(
 
 
 def all_slow(job: JobView, history: StragglerHistory) -> bool:
-    """Whether the whole job is slow, so that a straggler can match its peers without having recovered.
-
-    That is so during a job-wide slowdown, and while the workers of a local run compete for CPU.
-    """
+    """Whether the whole job is slow, so that a straggler can match its peers without having recovered."""
     return job.starving or history.breaker_open
 
 
 def is_inconclusive(measure: Measurement, record: RankRecord) -> bool:
-    """Whether a straggler seems to have recovered only because its peers have slowed down too.
-
-    The straggler is as fast as its peers are now, but slower than they were when it was last found slow.
-    """
+    """Whether a straggler seems to have recovered only because its peers have slowed down too."""
     if not record.straggler or measure.slow or not measure.recovered:
         return False
     return measure.busy > record.peers * measure.limits.recovered / measure.limits.median
 
 
 def place_of(job: JobView, member: MemberView) -> str:
-    """Return the name under which to record where a worker was slow.
-
-    That is its node, which is empty until the pod is scheduled. If the job's nodes are unknown, it is
-    `attempt <n>`, which changes with each replacement.
-    """
+    """Return where a worker is slow: its node, or `attempt <n>` if the nodes are unknown."""
     return member.node if job.nodes_known else f"attempt {member.attempt}"
 
 
@@ -393,10 +335,7 @@ def windows_ahead(spec: StragglerSpec, job: JobView, samples: Samples) -> float 
 
 
 def windows_needed(spec: StragglerSpec, backups: int) -> int:
-    """Return how many metrics windows it takes to detect a worker that is slow from its start.
-
-    These are the windows of its warm-up, and the slow ones in a row that make it a straggler.
-    """
+    """Return how many metrics windows it takes to detect a worker that is slow from its start."""
     patience = spec.patience.with_slack if backups else spec.patience.without_slack
     return spec.warm_up_windows + patience
 
@@ -407,10 +346,7 @@ def max_gap(spec: StragglerSpec) -> int:
 
 
 def _current_record(reading: Reading, record: RankRecord | None) -> RankRecord:
-    """Return the rank's detection record for the worker's current process.
-
-    After a restart or replacement, the counts of windows begin again, but a straggler stays marked as one.
-    """
+    """Return the record for the current process. A new one's counts begin again, but it stays marked."""
     member = reading.member
     if record is None:
         return RankRecord(rank=member.rank, attempt=member.attempt, start=reading.start)
@@ -480,10 +416,7 @@ def _mark_straggler(record: RankRecord, place: str, *, urgent: bool) -> RankReco
 
 
 def window_length(spec: StragglerSpec, iteration_seconds: float) -> float:
-    """Return the seconds that a metrics window lasts, the period over which workers are compared.
-
-    Raises ValueError unless `iteration_seconds` is positive.
-    """
+    """Return the seconds that a window lasts. Raises ValueError unless `iteration_seconds` is positive."""
     if not (math.isfinite(iteration_seconds) and iteration_seconds > 0):
         raise ValueError(f"iteration_seconds = {iteration_seconds!r}: must be a positive number of seconds")
     iterations = max(spec.window.iterations, math.ceil(spec.window.seconds / iteration_seconds))
@@ -491,12 +424,9 @@ def window_length(spec: StragglerSpec, iteration_seconds: float) -> float:
 
 
 def detection_latency(spec: StragglerSpec, iteration_seconds: float, slack: bool) -> float:
-    """Return the longest time in seconds from a worker's slowdown to its detection by `spec.slow`.
+    """Return the longest time from a slowdown to its detection, without warm-up and the metrics' delay.
 
-    This is one metrics window more than the slow windows in a row that `spec.patience` requires. It leaves
-    out the worker's warm-up, and the delay with which the metrics are read. `slack` means that the backup
-    workers cover for all slow workers. Raises ValueError unless `iteration_seconds` (during the slowdown) is
-    positive.
+    Raises ValueError unless `iteration_seconds`, during the slowdown, is positive.
     """
     patience = spec.patience.with_slack if slack else spec.patience.without_slack
     return (patience + 1) * window_length(spec, iteration_seconds)

@@ -22,9 +22,9 @@ from backupsync.stragglers.types import Cause, JobView, RankRecord, WorkerHealth
 from backupsync.waiting.causes import CAUSES
 
 CAUSE_THRESHOLD: Final = 0.1
-"""CPU throttling or contention is named as the cause of a slow worker if its fraction of the step time
-exceeds the peers' median by more than this. A smaller difference explains too little, so the phase (loading,
-computing or transfer) that is furthest behind is named instead."""
+"""The share of the step time by which throttling or contention must exceed the peers' to be the cause. Less
+explains too little, so the phase that is furthest behind is named instead.
+"""
 _PHASE_NAMES: Final[dict[Cause, str]] = {
     "data": "loading a mini-batch",
     "compute": "computing",
@@ -33,10 +33,7 @@ _PHASE_NAMES: Final[dict[Cause, str]] = {
 
 
 class Context(Struct, frozen=True, kw_only=True):
-    """The inputs for diagnosing and remediating a job's workers in the latest metrics window.
-
-    `records` has each rank's stored detection state, already updated for that window.
-    """
+    """The inputs for diagnosing and remediating the workers, already updated for the latest window."""
 
     spec: StragglerSpec
     job: JobView
@@ -44,22 +41,13 @@ class Context(Struct, frozen=True, kw_only=True):
     readings: Sequence[Reading]
     records: Mapping[int, RankRecord]
     windows_left: float | None
-    """The number of metrics windows, the periods over which step times are compared, until training ends;
-    None if unknown."""
+    """The number of windows until training ends; None if unknown."""
     all_slow: bool
-    """Whether the whole job is slow, so that a straggler can match its peers without having recovered.
-
-    This holds while the circuit breaker is open, which pauses remediation when many workers slow down at
-    once, or while the workers on one machine compete for CPU.
-    """
+    """Whether the whole job is slow, so that a straggler can match its peers without having recovered."""
     now: float
     fault_domains: Mapping[int, str]
-    """By rank, what a worker's slowness is blamed on: its node, or `worker <rank>` if the node is unknown or
-    the only one."""
     lost_seconds: Mapping[int, float] = {}
-    """By rank, the seconds that a slow worker has cost the job, together with the workers that would be
-    replaced with it. Only the rule BreakEven, which weighs this time against the cost of a replacement, sets
-    this."""
+    """Under the rule BreakEven, each slow worker's lost time with those that would be replaced with it."""
 
     @property
     def ends_soon(self) -> bool:
@@ -71,10 +59,7 @@ class Context(Struct, frozen=True, kw_only=True):
         return self.window.measures.get(rank)
 
     def is_straggler(self, rank: int) -> bool:
-        """Whether a rank is slow in the latest window and has been slow for long enough.
-
-        In contrast, `RankRecord.straggler` stays set after the slowness ends, until the rank has recovered.
-        """
+        """Whether a rank has been slow for long enough and, unlike `RankRecord.straggler`, still is."""
         measure = self.measure(rank)
         record = self.records.get(rank)
         if measure is None or record is None or not measure.slow_and_late:
@@ -83,10 +68,7 @@ class Context(Struct, frozen=True, kw_only=True):
 
 
 def diagnose(ctx: Context, reading: Reading) -> WorkerHealth:
-    """Return whether one worker is healthy or slow, and why, from its step times and its peers'.
-
-    This does not decide whether to restart or replace it.
-    """
+    """Return whether one worker is healthy or slow, and why, from its step times and its peers'."""
     record = ctx.records.get(reading.member.rank)
     measure = ctx.measure(reading.member.rank)
     if measure is None or record is None:
@@ -110,11 +92,7 @@ def diagnose(ctx: Context, reading: Reading) -> WorkerHealth:
 
 
 def _diagnose_unmeasured(ctx: Context, reading: Reading, record: RankRecord | None) -> WorkerHealth:
-    """Diagnose a worker that is warming up, has no usable metrics, or has too few peers to compare with.
-
-    `reading.gap` says in words why its metrics are unusable. Only a known straggler is given a `guard`, which
-    names the reason why it is not remediated now.
-    """
+    """Diagnose a worker that is warming up, has no usable metrics, or has too few peers to compare with."""
     spec = ctx.spec
     base = WorkerHealth(
         rank=reading.member.rank,
@@ -154,11 +132,7 @@ def _diagnose_unmeasured(ctx: Context, reading: Reading, record: RankRecord | No
 def _diagnose_straggler(
     ctx: Context, reading: Reading, record: RankRecord, measure: Measurement, base: WorkerHealth
 ) -> WorkerHealth:
-    """Diagnose a worker that was detected as a straggler, now or earlier, and has not yet recovered.
-
-    `measure` compares its step time with its peers'. The result is `base`, the diagnosis that it would get if
-    it were healthy, with the state, the reason and any cause replaced.
-    """
+    """Diagnose a straggler that has not recovered. `base` is its diagnosis if it were healthy."""
     if ctx.all_slow and is_inconclusive(measure, record):
         text = (
             f"{base.reason}; it stays a straggler because all workers are slow now (its peers took "
@@ -221,10 +195,7 @@ def _describe_busy_time(measure: Measurement) -> str:
 
 
 def cause_of(sample: WorkerSample, peers: Sequence[WorkerSample]) -> tuple[Cause, str]:
-    """Return why a worker is slow, as a cause and a description; both are empty if unknown.
-
-    Throttling and contention take precedence over the phase that they slow down, since users can fix them.
-    """
+    """Return why a worker is slow, if known. Throttling and contention come first, as users can fix them."""
     shares: tuple[tuple[Cause, float | None, list[float], str], ...] = (
         (
             "throttling",
@@ -252,11 +223,7 @@ def cause_of(sample: WorkerSample, peers: Sequence[WorkerSample]) -> tuple[Cause
 
 
 def _contention_ratio(sample: WorkerSample) -> float | None:
-    """Return the fraction of a worker's step time spent waiting for a CPU that others use.
-
-    The kernel's run-queue delay includes CPU throttling, so that is subtracted. Returns None if the delay is
-    unknown.
-    """
+    """Return the share of a step spent waiting for a CPU. The run-queue delay also includes throttling."""
     run_queue_ratio = sample.run_queue_ratio
     throttled_ratio = sample.throttled_ratio
     if run_queue_ratio is None or throttled_ratio is None or not math.isfinite(throttled_ratio):
@@ -265,11 +232,7 @@ def _contention_ratio(sample: WorkerSample) -> float | None:
 
 
 def _phase_furthest_behind(sample: WorkerSample, peers: Sequence[WorkerSample]) -> tuple[Cause, str]:
-    """Return the phase of a step in which a worker loses the most time, and a description.
-
-    The phases are loading, computing and transfer, each compared with the peers' median in seconds. Both
-    results are empty if the worker is behind in none.
-    """
+    """Return the phase of a step in which a worker is most seconds behind its peers, and a description."""
     parts: tuple[tuple[Cause, float | None, list[float]], ...] = (
         ("compute", sample.compute_p50, _finite(peer.compute_p50 for peer in peers)),
         ("data", sample.data_p50, _finite(peer.data_p50 for peer in peers)),

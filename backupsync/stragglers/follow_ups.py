@@ -9,20 +9,15 @@ from backupsync.stragglers.samples import Samples
 from backupsync.stragglers.types import Event, FollowUp, MemberView, ProgressMark, StragglerHistory
 
 FOLLOW_UP_BLOCKS: Final = 5
-"""For how many blocks (of up to 20 iterations) a restarted or replaced worker is watched to see whether it is
-faster. That is enough to find it slow even if its gradients are dropped, so that only one of its mini-batches
-in four is timed."""
+"""How long a new process is watched. That is enough to find it slow even if only one of its mini-batches in
+four is timed.
+"""
 _WARM_UP_BLOCKS: Final = 2
-"""How many blocks (of up to 20 iterations) are left out when the job's speed is measured after a slow
-worker's restart or replacement: the one in which the new process arrives, and one for its warm-up."""
+"""The blocks before the job's speed is measured: that of the new process's arrival, and one more."""
 
 
 class Result(NamedTuple):
-    """Whether a slow worker's restart or replacement has helped, as far as that is known.
-
-    `pending` is set while the new process is still being watched, and `helped` once the answer is known. Both
-    are None if the restart or replacement never took place.
-    """
+    """Whether a remediation has helped, or is still `pending`. Both are None if it never took place."""
 
     pending: FollowUp | None = None
     helped: bool | None = None
@@ -34,10 +29,7 @@ def mark_of(samples: Samples) -> ProgressMark:
 
 
 def examples_per_second(since: ProgressMark | None, samples: Samples) -> float:
-    """Return the job's throughput between the progress recorded in `since` and the latest scrape.
-
-    Returns 0 if it is unknown, as after a restart of the aggregator, which counts examples from 0 again.
-    """
+    """Return the throughput between `since` and the latest scrape; 0 if unknown, as across aggregators."""
     if since is None or since.epoch != samples.epoch or samples.at <= since.at:
         return 0.0
     return max(0.0, samples.examples - since.examples) / (samples.at - since.at)
@@ -52,11 +44,7 @@ def check_follow_up(
     is_slow: bool,
     stays_slow: bool,
 ) -> Result:
-    """Check whether a slow worker's restart or replacement has helped, or must be watched for longer.
-
-    `is_slow` says that the rank's current process may be slow, and `stays_slow` that it has been slow for
-    long enough to be sure.
-    """
+    """Check a remediation. With `is_slow` its process may be slow, and with `stays_slow` that is sure."""
     if member is None:
         return Result()
     if not is_new_process(follow_up, member):
@@ -83,10 +71,7 @@ def is_new_process(follow_up: FollowUp, member: MemberView) -> bool:
 
 
 def gain_event(follow_up: FollowUp, samples: Samples) -> Event:
-    """Return the event that a slow worker's restart or replacement has helped.
-
-    It gives the job's speed before and after, if both are known.
-    """
+    """Return the event that a remediation has helped, with the speed before and after if both are known."""
     action = "restart" if follow_up.kind == "Restart" else "replacement"
     message = f"worker {follow_up.rank} is as fast as the others since its {action}"
     before = follow_up.examples_per_second
@@ -102,10 +87,7 @@ def gain_event(follow_up: FollowUp, samples: Samples) -> Event:
 
 
 def failure_event(follow_up: FollowUp, price: float) -> Event:
-    """Return the event that a worker is still slow after its restart or replacement.
-
-    `price` is the seconds that the job's next replacement is assumed to cost.
-    """
+    """Return the event that a worker is still slow. `price` is that of the job's next replacement."""
     if follow_up.kind == "Restart":
         message = f"worker {follow_up.rank} is still slow after its restart, so its pod will be replaced"
     else:

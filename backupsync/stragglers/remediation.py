@@ -36,30 +36,24 @@ from backupsync.stragglers.types import (
 )
 
 MIN_BASELINE_WINDOWS: Final = 3
-"""How many metrics windows must have contributed to the job's usual iteration time before a job-wide slowdown
-is judged against it, so that no single window sets it."""
+"""The windows that the usual iteration time needs before it is used, so that no single one sets it."""
 BASELINE_WINDOWS: Final = 8
-"""The length, in metrics windows, of the moving average that gives the job's usual iteration time. It follows
-a drift, but not one odd window."""
+"""The length of that moving average. It follows a drift, but not one odd window."""
 SLOW_WINDOW_WEIGHT: Final = 0.02
-"""The weight that a metrics window with a job-wide slowdown has in the moving average of the job's usual
-iteration time. A lasting slowdown thus counts as normal after about 50 windows."""
+"""The weight of a window with a job-wide slowdown, which thus becomes normal after about 50 windows."""
 NODES_LISTED: Final = 3
 """The most nodes that a message names when it says which nodes a straggler's replacement pod avoids."""
 _UNLUCKY_WORKERS: Final = 2
-"""Up to this many slow workers, or nodes, never count as a job-wide slowdown, unless they are the majority.
-Two bad machines among four may be bad luck. This applies under the break-even rule, which judges workers by
-the time that they have cost."""
+"""Under the rule BreakEven, this many slow workers or nodes are no job-wide slowdown unless they are the
+majority. Two bad machines among four may be bad luck.
+"""
 _BUDGET: Final = reasons.STRAGGLER_BUDGET_EXHAUSTED
 _DRY: Final = reasons.STRAGGLER_DRY_RUN
 _OBSERVED: Final = reasons.STRAGGLER_NOT_REPLACED
 
 
 class GuardRefusal(Struct, frozen=True):
-    """Why a straggler is not restarted or replaced now.
-
-    `guard` is the CamelCase name of the check that blocks it, such as `Cooldown`, and `reason` is a sentence.
-    """
+    """Why a straggler stays: the guard's name, such as `Cooldown`, and a sentence."""
 
     guard: str
     reason: str
@@ -71,18 +65,15 @@ class Candidate(Struct, frozen=True, kw_only=True):
     reading: Reading
     because: str
     restart_first: bool
-    """Whether to restart the straggler in its pod before trying a new pod, if the job's settings allow
-    that."""
+    """Whether to try a restart in place first, if the job's settings allow that."""
     facts: str = ""
-    """A sentence that says how much time the worker has cost the job, and what a new pod costs. It is empty
-    unless the worker was chosen by the break-even rule, which compares these two."""
+    """Under the rule BreakEven, a sentence on the worker's lost time and the price."""
     others: tuple[int, ...] = ()
     """The other slow ranks that would be replaced together with this straggler, such as those on its node."""
     loss_rate: float = 0.0
     """The fraction of the job's time that restarting or replacing the straggler would save; 0 if unknown."""
     guard: GuardRefusal | None = None
-    """Why the rule that chose this straggler blocks its restart or replacement after all, for example because
-    training ends soon; None if it does not. Checks that all rules share are made later."""
+    """Why the rule itself keeps the straggler after all. The guards that all rules share come later."""
 
     @property
     def rank(self) -> int:
@@ -91,10 +82,7 @@ class Candidate(Struct, frozen=True, kw_only=True):
 
 
 def rank_guard(ctx: Context, history: StragglerHistory, rank: int) -> GuardRefusal | None:
-    """Return why earlier restarts and replacements rule out another for this rank now, or None.
-
-    The reason is a used-up budget, a cooldown, or a replacement that did not help.
-    """
+    """Return the used-up budget, cooldown or useless replacement that keeps this rank, if any."""
     return next(_rank_guards(ctx, history, rank), None)
 
 
@@ -200,12 +188,10 @@ def _rank_guards(ctx: Context, history: StragglerHistory, rank: int) -> Iterator
 def update_breaker(
     spec: StragglerSpec, job: JobView, samples: Samples, window: WindowView, history: StragglerHistory
 ) -> tuple[StragglerHistory, str]:
-    """Update the circuit breaker that pauses replacements, and the job's usual iteration time.
+    """Update the breaker and the usual iteration time, and describe the job-wide slowdown, if any.
 
-    Returns the new history, and a description of the job-wide slowdown, which is empty if there is none.
-
-    Replacing one worker does not fix a job-wide slowdown. The breaker opens when too many workers are slow,
-    or when iterations are slow and no worker stands out. It closes after `recovery.windows` normal windows.
+    The breaker opens when too many workers are slow, or when iterations are slow and no worker stands out. It
+    closes after `recovery.windows` normal windows.
     """
     if job.rule is StragglerRule.BREAK_EVEN and job.workers + job.backups <= spec.minimum_peers:
         # The thresholds measure nothing in such a job, so they could never close the breaker.
@@ -235,10 +221,7 @@ def most_slow_workers(spec: StragglerSpec, job: JobView) -> float:
 
 
 def has_many_slow_nodes(spec: StragglerSpec, job: JobView, slow_ranks: Collection[int]) -> bool:
-    """Whether these slow workers are on so many of the job's nodes that the slowdown is job-wide.
-
-    Replacing them would then not help as it does for a few bad nodes.
-    """
+    """Whether these slow workers are on so many of the job's nodes that the slowdown is job-wide."""
     domains = job.fault_domains()
     total = len(set(domains.values()))
     slow = len({domains[rank] for rank in slow_ranks if rank in domains})
@@ -281,10 +264,7 @@ def _job_wide_slowdown(
 def _update_baseline(
     samples: Samples, window: WindowView, history: StragglerHistory, *, slowed: bool
 ) -> StragglerHistory:
-    """Return the history with the latest metrics window averaged into the job's usual iteration time.
-
-    A window with a slow worker is ignored. One with a job-wide slowdown (`slowed`) gets little weight.
-    """
+    """Average the window into the usual iteration time, unless it has a slow worker."""
     if window.slow or not window.measures or not _is_time(samples.iteration_p50):
         return history
     if slowed:
@@ -313,8 +293,7 @@ class RuleResult(Struct, frozen=True, kw_only=True):
 
     verdicts: Mapping[int, WorkerHealth]
     events: Sequence[Event]
-    """The events about the workers' health, such as a new straggler. Events about a restart or replacement
-    are in `decision`."""
+    """The events about the workers' health. Those about a remediation are in `decision`."""
     decision: Decision
     is_fresh: bool
     """Whether the straggler rule had new measurements, which no earlier assessment had seen."""
@@ -323,20 +302,14 @@ class RuleResult(Struct, frozen=True, kw_only=True):
 def decide(
     ctx: Context, candidates: Sequence[Candidate], history: StragglerHistory, *, may_act: bool
 ) -> Decision:
-    """Choose which of these stragglers to restart or replace, and say why the others stay.
-
-    Unless `may_act` is set, none is chosen, and the result only says what blocks each of them.
-    """
+    """Choose a remediation if `may_act` is set, and say why the other stragglers stay."""
     if may_act:
         return choose_remediation(ctx, candidates, history)
     return Decision(history=history, refusals=blocked_ranks(ctx, candidates, history))
 
 
 def choose_remediation(ctx: Context, candidates: Sequence[Candidate], history: StragglerHistory) -> Decision:
-    """Choose a restart or replacement for the first of these stragglers that nothing blocks.
-
-    The result also has the updated history, the events, and the reason why each other straggler stays.
-    """
+    """Choose a restart or replacement for the first of these stragglers that nothing blocks."""
     refusals: dict[int, GuardRefusal] = {}
     notices: list[Event] = []
     remedy: Remediation | None = None
@@ -365,11 +338,7 @@ def choose_remediation(ctx: Context, candidates: Sequence[Candidate], history: S
 def _refusal_event(
     ctx: Context, history: StragglerHistory, candidate: Candidate, refusal: GuardRefusal
 ) -> Event | None:
-    """Return the event that says why a straggler is not replaced, or None if none is due.
-
-    There is one for a used-up budget, and one if only mode Observe prevents the replacement of a worker that
-    has cost the job enough time. Each is emitted once per straggler.
-    """
+    """Return the event, once for each straggler, that a used-up budget or mode Observe keeps it."""
     rank = candidate.rank
     if refusal.guard.endswith("Budget") and not _was_reported(history, rank, _BUDGET):
         return Event(kind="Warning", reason=_BUDGET, message=f"worker {rank}: {refusal.reason}")
@@ -382,20 +351,13 @@ def _refusal_event(
 def blocked_ranks(
     ctx: Context, candidates: Sequence[Candidate], history: StragglerHistory
 ) -> Mapping[int, GuardRefusal]:
-    """Return by rank what keeps each of these stragglers from being restarted or replaced now.
-
-    Those that nothing blocks are left out, and none of them is chosen.
-    """
+    """Return by rank what keeps each of these stragglers from being restarted or replaced now."""
     guards = ((candidate.rank, _blocking_guard(ctx, history, candidate)) for candidate in candidates)
     return {rank: refusal for rank, refusal in guards if refusal is not None}
 
 
 def threshold_candidates(ctx: Context, verdicts: Mapping[int, WorkerHealth]) -> list[Candidate]:
-    """Return the stragglers to restart or replace under the threshold rule, slowest first.
-
-    These workers' step times have exceeded their peers' by the configured threshold for long enough.
-    `verdicts` has each worker's health by rank, from which the explanations are taken.
-    """
+    """Return the stragglers to restart or replace under the threshold rule, slowest first."""
     stragglers = [reading for reading in ctx.readings if ctx.is_straggler(reading.member.rank)]
     stragglers.sort(
         key=lambda reading: (-ctx.window.measures[reading.member.rank].ratio, reading.member.rank)
@@ -412,7 +374,6 @@ def threshold_candidates(ctx: Context, verdicts: Mapping[int, WorkerHealth]) -> 
 
 
 def _warm_up_guard(ctx: Context) -> GuardRefusal | None:
-    """Return a refusal to restart or replace if training ends before a new process would have warmed up."""
     if not ctx.ends_soon:
         return None
     return GuardRefusal(
@@ -500,10 +461,7 @@ def _observed_event(candidate: Candidate) -> Event:
 
 
 def _describe_avoided(nodes: Sequence[str]) -> str:
-    """Return the clause of a message that names the nodes that a replacement pod avoids.
-
-    Only the first node is ruled out. The pod uses the rest if no other node has room.
-    """
+    """Name the nodes that a new pod avoids. Only the first is ruled out."""
     if not nodes:
         return ""
     text = f", avoiding {nodes[0]}"

@@ -29,23 +29,17 @@ from backupsync.stragglers.types import (
 from backupsync.waiting.causes import CAUSES
 
 HALF_LIFE_SECONDS: Final = 3600.0
-"""The time in which a node's suspicion score, which each straggler on it raises, decays by half. Noisy
-neighbours leave, so a node is not avoided forever."""
+"""The half-life of a node's suspicion score. Noisy neighbours leave, so no node is avoided forever."""
 AVOIDED_ABOVE: Final = 0.25
-"""The suspicion score above which new pods avoid a node. Each straggler on the node adds 1, and the score
-halves every hour, so a node is avoided for two hours after one straggler, and three hours after two."""
+"""The score above which a node is avoided: for two hours after one straggler, and three after two."""
 MAX_NODES: Final = 16
 """The most slow nodes that a job remembers and avoids, so that its pods can still be scheduled."""
 _USEFUL_SHARE: Final = 0.5
-"""Moving a slow worker to a node that is also known to be slow is worthwhile only if at most this fraction of
-the worker's delay would remain there."""
+"""A move to another slow node is worthwhile only if at most this fraction of the delay would remain."""
 
 
 def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, now: float) -> Outcome:
-    """Check whether a straggler's restart or replacement has finished, continues, or must be cancelled.
-
-    Returns the updated history, the events to emit, and the action to take now, if any.
-    """
+    """Check whether a straggler's restart or replacement has finished, continues, or must be cancelled."""
     under_way = history.under_way
     if under_way is None:
         return Outcome(history=history)
@@ -70,12 +64,10 @@ def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, 
 
 
 def useless_nodes(history: StragglerHistory, nodes: Mapping[int, str], now: float) -> set[str]:
-    """Return the nodes on which the new pods that are replacing slow workers would be no faster.
+    """Return the nodes on which the new pods of a break-even replacement would be no faster.
 
     These are the nodes on which the same ranks were slow before, and those that the job has recently found
-    about as slow, unless a worker is fast there. `nodes` has each rank's current node. The result is empty
-    unless a replacement is in progress under the break-even rule, which replaces a worker once it has cost
-    the job enough time.
+    about as slow, unless a worker is fast there. `nodes` has each rank's current node.
     """
     follow_ups = {follow_up.rank: follow_up for follow_up in follow_ups_in_progress(history)}
     if not follow_ups:
@@ -102,10 +94,7 @@ def with_record(history: StragglerHistory, remediation: RemediationRecord) -> St
 
 
 def without_expired(spec: StragglerSpec, history: StragglerHistory, now: float) -> StragglerHistory:
-    """Return a job's straggler history without its expired restarts and replacements.
-
-    Those are too old to count against the limits on how many the job may make in a period.
-    """
+    """Return a job's straggler history without its expired restarts and replacements."""
     kept = tuple(recent_remediations(spec, history, now))
     return history if kept == history.steps else structs.replace(history, steps=kept)
 
@@ -123,10 +112,7 @@ def remaining_budget(spec: StragglerSpec, history: StragglerHistory, now: float)
 
 
 def budget_used(remediations: Sequence[RemediationRecord]) -> int:
-    """Return how many of these restarts and replacements count against the job's limit, `budget.perJob`.
-
-    Different workers that leave the same node count as one together, even if they are replaced in turn.
-    """
+    """Count the remediations against `budget.perJob`. Workers that leave the same node count as one."""
     return sum(
         not follows_others(remediations[:index], past.fault_domain, past.attempts.keys())
         for index, past in enumerate(remediations)
@@ -134,27 +120,18 @@ def budget_used(remediations: Sequence[RemediationRecord]) -> int:
 
 
 def follows_others(earlier: Sequence[RemediationRecord], fault_domain: str, ranks: Iterable[int]) -> bool:
-    """Whether `earlier` replacements moved other workers, but none of `ranks`, off the node `fault_domain`.
-
-    If so, moving `ranks` off that node too uses no more of the job's budget of replacements.
-    """
+    """Whether `earlier` replacements moved other workers, but none of `ranks`, off `fault_domain`."""
     left = {rank for past in earlier if past.fault_domain == fault_domain for rank in past.attempts}
     return bool(fault_domain and left) and left.isdisjoint(ranks)
 
 
 def surge_replica(job: JobView) -> MemberView | None:
-    """Return a replacement worker that runs beside its predecessor, or None if the job has none.
-
-    It need not be the replacement of a straggler.
-    """
+    """Return a candidate of the job, if any. It need not be the replacement of a straggler."""
     return next((member for member in job.members if member.candidate), None)
 
 
 def weight_of(suspicion: NodeSuspicion, now: float) -> float:
-    """Return how strongly a node is suspected of being slow at `now`.
-
-    Each straggler on the node adds 1 to this score, which halves every hour.
-    """
+    """Return how strongly a node is suspected of being slow at `now`."""
     return float(suspicion.weight * 0.5 ** (max(0.0, now - suspicion.at) / HALF_LIFE_SECONDS))
 
 
@@ -167,12 +144,10 @@ def with_suspicion(
     *,
     slowdown: float = 1.0,
 ) -> StragglerHistory:
-    """Return the history with `weight` added to the score of a node that is suspected of being slow.
+    """Add `weight`, which may be negative, to a node's suspicion. Only the `MAX_NODES` highest are kept.
 
-    `weight` may be negative. If it is positive, the reason (`evidence`) and the factor by which the worker
-    was slower than its peers (`slowdown`) are recorded too. The entries of other nodes stay as they are,
-    because the operator, which remembers suspected nodes for longer, reads a later timestamp as new evidence
-    and a missing node as cleared. Only the `MAX_NODES` highest scores are kept.
+    The entries of other nodes stay as they are, because the operator reads a later timestamp as new evidence
+    and a missing node as cleared.
     """
     if not node:
         return history
@@ -189,10 +164,7 @@ def with_suspicion(
 
 
 def avoided_nodes(job: JobView, history: StragglerHistory, node: str, now: float) -> tuple[str, ...]:
-    """Return the nodes for a slow worker's new pod to avoid: its old `node`, then other likely slow ones.
-
-    The result is empty if the cluster has only one node, or the nodes are unknown.
-    """
+    """Return the nodes for a slow worker's new pod to avoid: its old `node`, then other likely slow ones."""
     if job.single_node or not job.nodes_known:
         return ()
     return suspect_nodes(history, job.suspect_nodes, now, first=node)
@@ -201,10 +173,7 @@ def avoided_nodes(job: JobView, history: StragglerHistory, node: str, now: float
 def suspect_nodes(
     history: StragglerHistory, from_other_jobs: Sequence[str], now: float, *, first: str = ""
 ) -> tuple[str, ...]:
-    """Return the nodes that this job suspects of being slow, worst first, then those that other jobs suspect.
-
-    The node `first`, if given, is put in front. The result has at most `MAX_NODES` names.
-    """
+    """Return `first`, then the nodes that this job suspects, worst first, and then those of other jobs."""
     ranked = _worst_first(history.nodes, now)
     from_this_job = [suspicion.node for suspicion in ranked if weight_of(suspicion, now) > AVOIDED_ABOVE]
     nodes = dict.fromkeys(name for name in (first, *from_this_job, *from_other_jobs) if name)
@@ -222,12 +191,7 @@ def with_suspicions(
     now: float,
     verdicts: Mapping[int, WorkerHealth],
 ) -> StragglerHistory:
-    """Return the straggler history `after`, with updated scores for the nodes suspected of being slow.
-
-    A node's score rises if it has a straggler that the previous history, `before`, lacks. It falls if the
-    straggler has recovered on that node, or is slow on another one too. `verdicts` has each rank's health,
-    from which a new straggler's slowdown and its cause are recorded.
-    """
+    """Raise the score of each new straggler's node, and lower it if that recovers or is slow elsewhere."""
     earlier_records = {record.rank: record for record in before.ranks}
     history = after
     if not job.nodes_known:

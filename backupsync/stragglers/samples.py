@@ -16,15 +16,13 @@ from backupsync.waiting.causes import CURABLE
 from backupsync.waiting.slow_workers import SlowWorker
 
 HEARTBEAT: Final = "backupsync_iteration"
-"""The name of a metric that the aggregator exports from its start. If Prometheus has only this one, scraping
-works, but the first metrics window has not ended yet."""
+"""A metric that exists from the start. If it is the only one, the first window has not ended yet."""
 WINDOW_ID: Final = "backupsync_window_id"
 WINDOW_ITERATIONS: Final = "backupsync_window_iterations"
 WINDOW_SECONDS: Final = "backupsync_window_seconds"
 ITERATION_SECONDS: Final = "backupsync_window_iteration_seconds"
 BLOCKS: Final = "backupsync_analyzed_blocks_total"
-"""The name of the metric that counts the blocks (of up to 20 iterations) that the aggregator has analyzed for
-slow workers. Every aggregator that measures lost time exports it from its start."""
+"""The count of analyzed blocks, which every aggregator that measures lost time exports from its start."""
 EXAMPLES: Final = "backupsync_examples_applied_total"
 WORKER: Final = "backupsync_worker_"
 LOSSES: Final = ("slow", "slowdown_ratio", "slow_seconds", "lost_seconds")
@@ -50,7 +48,7 @@ _MAX_COUNT: Final = 2.0**53
 
 Target = frozenset[tuple[str, str]]
 Pair = tuple[int, int]
-"""Identifies a worker: its rank, and its attempt number, which rises with each replacement."""
+"""A worker's rank and attempt."""
 
 
 class WorkerSample(Struct, frozen=True, kw_only=True):
@@ -64,18 +62,15 @@ class WorkerSample(Struct, frozen=True, kw_only=True):
     samples: int
     """How many mini-batches the worker completed in this metrics window; 0 if their times are unknown."""
     busy_p50: float
-    """The worker's median step time in seconds, from receiving the parameters to finishing the upload of its
-    gradient; 0 without samples."""
+    """The median step time in seconds; 0 without samples."""
     compute_p50: float | None = None
     data_p50: float | None = None
     push_p50: float | None = None
     late_ratio: float | None = None
-    """The fraction of the metrics window's iterations in which the worker's gradient was late: the last one
-    that the update needed, dropped or missing."""
+    """The fraction of the window's iterations in which the worker's gradient was late."""
     accepted_ratio: float | None = None
     cpu_ratio: float | None = None
-    """The worker's CPU time as a fraction of its step time, which can exceed 1 with several threads.
-    `run_queue_ratio` and `throttled_ratio` give its run-queue delay and CFS throttling in the same way."""
+    """CPU time as a fraction of the step time, like the next two. It can exceed 1 with several threads."""
     run_queue_ratio: float | None = None
     throttled_ratio: float | None = None
     extra_busy_threads: int = 0
@@ -83,13 +78,10 @@ class WorkerSample(Struct, frozen=True, kw_only=True):
 
 
 class Samples(Struct, frozen=True, kw_only=True):
-    """A job's latest metrics on its workers' speed, or the reason why they are unavailable.
-
-    They cover the last completed metrics window, the period over which workers are compared.
-    """
+    """A job's metrics for the last completed window, or the reason why they are unavailable."""
 
     at: float
-    """Unix time of the latest scrape, by the clock of the metrics source."""
+    """The Unix time of the latest scrape, by the clock of the metrics source."""
     window_id: int = 0
     """The number of the latest metrics window; 0 until the first window ends."""
     window_iterations: int = 0
@@ -107,27 +99,18 @@ class Samples(Struct, frozen=True, kw_only=True):
     problem: str = ""
     """A message that says why these metrics are unusable; empty if they are usable."""
     reason: reasons.Reason = reasons.NONE
-    """The CamelCase reason why these metrics are unusable, for the job's condition; empty if they are
-    usable."""
+    """The same as a reason for the job's condition."""
 
     @property
     def iteration_mean(self) -> float:
-        """The mean iteration time in seconds; 0 if unknown.
-
-        The time until training ends follows from this. The median leaves out the iterations in which the job
-        waits, which can be most of its time.
-        """
+        """The mean iteration time, or 0. Unlike the median, it includes the job's waits."""
         if self.window_iterations and self.window_seconds:
             return self.window_seconds / self.window_iterations
         return self.iteration_p50
 
     @property
     def version(self) -> tuple[object, ...]:
-        """A value that changes whenever these metrics call for a new decision about the job's slow workers.
-
-        It changes with each metrics window, the period over which workers are compared. The aggregator's
-        analysis of another block of iterations changes it only if it is the first, or finds slow workers.
-        """
+        """A value that changes with each window, the first block, and each block with slow workers."""
         return (
             self.reason,
             self.epoch,
@@ -137,10 +120,7 @@ class Samples(Struct, frozen=True, kw_only=True):
 
 
 def unusable_samples(reason: reasons.Reason, problem: str, *, epoch: int = 0, at: float = 0.0) -> Samples:
-    """Return job metrics that only carry a problem, such as a metrics source that did not respond.
-
-    `epoch` is the aggregator's attempt number, and `at` is the Unix time of the latest scrape, if any.
-    """
+    """Return job metrics that only carry a problem, such as a metrics source that did not respond."""
     return Samples(at=at, epoch=epoch, problem=problem, reason=reason)
 
 
@@ -151,16 +131,10 @@ class Series(Struct, frozen=True, kw_only=True):
     labels: Mapping[str, str]
     value: float
     at: float
-    """The Unix time of the Prometheus series' latest value."""
 
 
 def samples_of(series: Iterable[Series], *, epoch: int, now: float, stale_after: float) -> Samples:
-    """Parse the Prometheus series of a job's aggregator into the job's and its workers' metrics.
-
-    If the series are missing, invalid, from several scrape targets, or more than `stale_after` seconds before
-    or after the Unix time `now`, the result only has a `problem` that says so. `epoch` is the aggregator's
-    attempt number, which is copied into the result.
-    """
+    """Parse the aggregator's series, which must be of one scrape target and within `stale_after` of `now`."""
     targets = _by_target(series)
     if not targets:
         message = "no metrics were found for this job's aggregator; check that Prometheus scrapes it"
@@ -197,7 +171,6 @@ def _by_target(series: Iterable[Series]) -> dict[Target, list[Series]]:
 
 
 def _differing_labels(targets: Collection[Target]) -> list[str]:
-    """Return the names of the labels in which these Prometheus scrape targets differ."""
     differing = frozenset.union(*targets) - frozenset.intersection(*targets)
     return sorted({name for name, _ in differing})
 
@@ -220,11 +193,7 @@ def _age_problem(newest: float, now: float, stale_after: float) -> tuple[reasons
 
 
 def _read(scraped: list[Series], epoch: int, newest: float) -> Samples:
-    """Parse the series of one Prometheus scrape target into a job's samples.
-
-    `epoch` is the aggregator's attempt number, and `newest` is the Unix time of the latest scrape. If two
-    series have the same name and labels, the newer one wins.
-    """
+    """Parse the series of one scrape target. Of two with the same name and labels, the newer one wins."""
     job_values: dict[str, float] = {}
     workers: dict[Pair, dict[str, float]] = {}
     losses: dict[Pair, dict[str, float]] = {}
@@ -254,10 +223,7 @@ def _read(scraped: list[Series], epoch: int, newest: float) -> Samples:
 
 
 def _slow_worker(pair: Pair, cause: str, values: Mapping[str, float]) -> SlowWorker | None:
-    """Build the record of a slow worker from its metrics; None if they are incomplete or invalid.
-
-    `pair` is the worker's rank and its attempt number, which rises with each replacement.
-    """
+    """Build the record of a slow worker from its metrics; None if they are incomplete or invalid."""
     slowdown = _positive(values.get("slowdown_ratio"))
     seconds = _amount(values.get("slow_seconds"))
     lost_seconds = _amount(values.get("lost_seconds"))
@@ -301,10 +267,7 @@ def _read_window(
 
 
 def _worker(pair: Pair, values: Mapping[str, float]) -> WorkerSample | None:
-    """Parse one worker's metrics, or return None if they lack the window number or the restart count.
-
-    `pair` is the worker's rank and its attempt number, which rises with each replacement.
-    """
+    """Parse one worker's metrics, or return None if they lack the window number or the restart count."""
     window = _count(values.get("window_id", math.nan))
     start = _count(values.get("start", math.nan))
     if not window or start is None:

@@ -28,10 +28,7 @@ UNTRIED_NODE: Final = "room on a node that has not been slow; free one, or add a
 
 
 class Outcome(Struct, frozen=True, kw_only=True):
-    """The result of checking on a slow worker's restart or replacement that is in progress.
-
-    It has the updated history, the events to emit, and in `remedy` the action to take now, if any.
-    """
+    """The result of checking on a remediation in progress. `remedy` is the action to take now, if any."""
 
     history: StragglerHistory
     notices: tuple[Event, ...] = ()
@@ -39,10 +36,7 @@ class Outcome(Struct, frozen=True, kw_only=True):
 
 
 class _NewPods(NamedTuple):
-    """The new pods of one replacement of slow workers, split by whether they have taken over yet.
-
-    Pods that have failed or were scaled away are in neither list.
-    """
+    """The new pods of one replacement. Those that have failed or were scaled away are in neither list."""
 
     training: list[MemberView]
     starting: list[MemberView]
@@ -57,11 +51,7 @@ def check_surge(
     *,
     slow_nodes: Collection[str],
 ) -> Outcome:
-    """Follow the new pods that are replacing slow workers, and return the updated history and events.
-
-    `surge` is the record of that replacement. Pods that have taken over are reported. Those that are overdue,
-    or were scheduled on `slow_nodes`, are cancelled by the result's `remedy`.
-    """
+    """Report the new pods that have taken over, and cancel those that are overdue or on `slow_nodes`."""
     pods = _new_pods(job, surge)
     notices = [replaced_event(history, surge, pod) for pod in pods.training]
     if job.rule is StragglerRule.BREAK_EVEN:
@@ -86,19 +76,12 @@ def check_surge(
 
 
 def cause_of(rule: StragglerRule) -> Cause:
-    """Return the cause under which a slow worker is replaced if this `rule` has decided to replace it.
-
-    The cause selects the replacement's time limits in `moves.POLICIES`.
-    """
+    """Return the cause that selects this rule's time limits in `moves.POLICIES`."""
     return Cause.SLOW if rule is StragglerRule.BREAK_EVEN else Cause.SLOW_BY_THRESHOLD
 
 
 def with_retry(history: StragglerHistory, ranks: Collection[int], now: float) -> StragglerHistory:
-    """Return the history after the replacement of these ranks was cancelled, to be tried again later.
-
-    The cancelled try no longer counts against the job's limits on replacing slow workers, and the next one
-    waits for a growing backoff.
-    """
+    """Give back the budget of a cancelled replacement, and delay the next try by a growing backoff."""
     under_way = history.under_way
     if under_way is None:
         return history
@@ -111,31 +94,19 @@ def with_retry(history: StragglerHistory, ranks: Collection[int], now: float) ->
 
 
 def follow_ups_in_progress(history: StragglerHistory) -> list[FollowUp]:
-    """Return the records that track whether a straggler's restart or replacement in progress helps.
-
-    There is one for each rank concerned if the job's straggler rule is `BreakEven`, and none with
-    `Threshold`.
-    """
+    """Return the follow-ups of the remediation in progress. The rule Threshold has none."""
     under_way = history.under_way
     return [f for f in history.break_even.follow_ups if under_way is not None and f.at == under_way.at]
 
 
 def without_follow_ups(history: StragglerHistory, ranks: Collection[int]) -> StragglerHistory:
-    """Return the history without the records that track whether replacing these ranks has helped.
-
-    This is for ranks that were not replaced after all. Their next process would otherwise be mistaken for a
-    useless replacement.
-    """
+    """Drop the follow-ups of ranks that were not replaced, or their next process would look useless."""
     follow_ups = tuple(f for f in history.break_even.follow_ups if f.rank not in ranks)
     return structs.replace(history, break_even=structs.replace(history.break_even, follow_ups=follow_ups))
 
 
 def abandon(history: StragglerHistory, now: float) -> StragglerHistory:
-    """Return the history without the straggler's restart or replacement that was in progress.
-
-    This is for one that a restart or suspension of the job has interrupted. If the job's straggler rule is
-    `BreakEven`, it is tried again after a backoff.
-    """
+    """Drop a remediation that a restart or suspension has interrupted. The rule BreakEven retries it."""
     if ranks := [f.rank for f in follow_ups_in_progress(history) if f.arrived is None]:
         history = with_retry(history, ranks, now)
     return structs.replace(history, under_way=None)
@@ -152,10 +123,7 @@ def waiting_for(history: StragglerHistory, waits_for: str) -> StragglerHistory:
 
 
 def describe_retry(wait: RoomWait, now: float) -> str:
-    """Return a sentence on when a cancelled replacement of a slow pod is tried again.
-
-    If known, it also says what the new pod needs in order to be scheduled.
-    """
+    """Return a sentence on when a cancelled replacement of a slow pod is tried again."""
     retry = f"the replacement is tried again in {wait.seconds_left(now):.0f} s"
     return f"{retry}, and waits for {wait.waits_for}" if wait.waits_for else retry
 
@@ -190,10 +158,7 @@ def _new_pods(job: JobView, surge: RemediationRecord) -> _NewPods:
 
 
 def _with_progress(surge: RemediationRecord, starting: Sequence[MemberView], now: float) -> RemediationRecord:
-    """Return a replacement's record, with its timeouts restarted if one of its new pods has progressed.
-
-    A pod progresses when it begins to run, and when it takes over from the slow worker.
-    """
+    """Restart a replacement's timeouts if one of its new pods has begun to run or has taken over."""
     stages_left = sum(1 if pod.ready else 2 for pod in starting)
     if stages_left < surge.stages_left:
         surge = structs.replace(surge, progressed_after=now - surge.at)
@@ -201,11 +166,7 @@ def _with_progress(surge: RemediationRecord, starting: Sequence[MemberView], now
 
 
 def _note_wait(history: StragglerHistory, pods: _NewPods) -> tuple[StragglerHistory, list[Event]]:
-    """Record what keeps the replacement pods from being scheduled, and return the history and events.
-
-    The only event says that a pod is pending. It is emitted once per wait, however often the replacement is
-    retried.
-    """
+    """Record what the new pods wait for, with one event per wait, however often they are retried."""
     wait = RoomWait() if pods.training else history.break_even.room_wait
     waiting = next((pod for pod in pods.starting if pod.waits_for), None)
     notices = []
@@ -232,11 +193,7 @@ def _withdrawals(
     *,
     is_useless: bool,
 ) -> dict[MemberView, Withdraw]:
-    """Return the replacement pods that are to be cancelled, each with the reason.
-
-    Each pod takes over from its slow worker independently, so each is judged separately. `is_useless` says
-    that the pods were scheduled on nodes that are known to be slow.
-    """
+    """Return the new pods to cancel, each judged alone. With `is_useless`, they are on known slow nodes."""
     is_break_even = job.rule is StragglerRule.BREAK_EVEN
     # The threshold rule's limits do not depend on the measured start.
     timing = Timing(spec.surge.pending_seconds, job.start_seconds if is_break_even else 0.0)

@@ -28,20 +28,15 @@ class MemberView(Struct, frozen=True, kw_only=True):
     node: str = ""
     """The name of the worker's node; empty in a local run, and for a pod that is not scheduled yet."""
     ready: bool = True
-    """Whether the aggregator reports the worker as connected and able to train. A replacement that has not
-    taken over yet is ready once it runs."""
+    """Whether the worker is connected and able to train. A candidate is ready once it runs."""
     is_catching_up: bool = False
-    """Whether the worker is connected, but not ready, because it is still reading past the examples of its
-    streamed dataset that the job has already used."""
+    """Whether it is not ready because it is still reading past the used examples of its stream."""
     candidate: bool = False
-    """Whether this is a replacement that runs beside the old worker, and has not taken over yet. It is not
-    checked for slowness."""
+    """A candidate is not checked for slowness."""
     waits_for: str = ""
-    """For a replacement pod, what keeps it from getting a node, with the suggested fix; empty if nothing
-    does."""
+    """What keeps a candidate from getting a node, with the suggested fix."""
     yields_to: str = ""
-    """For a replacement pod, a description of a more important pod that cannot be scheduled, and for which
-    this one must be deleted; empty if there is none."""
+    """A more important pod that cannot be scheduled, and for which this candidate must be deleted."""
 
     @property
     def why_not_ready(self) -> str:
@@ -59,47 +54,36 @@ class JobView(Struct, frozen=True, kw_only=True):
     """The number of backup workers with which the job trains now, which may differ from that in its spec."""
     members: tuple[MemberView, ...] = ()
     paused: bool = False
-    """Whether restarts and replacements of slow workers are paused, by the job's annotation
-    backupsync.dev/pause-stragglers: "true"."""
+    """Whether the annotation backupsync.dev/pause-stragglers has paused remediations."""
     progress_phase: str = "Training"
-    """The aggregator's phase. Stragglers are detected in Training and Evaluating, and restarted or replaced
-    only in Training."""
+    """Stragglers are detected in Training and Evaluating, and remediated only in Training."""
     silent: bool = False
-    """Whether the aggregator is not responding. It is then unknown whether a running replacement worker is
-    able to take over, so its time limit does not apply."""
+    """Whether the aggregator is not responding. A running candidate's time limit then does not apply."""
     iterations_left: int | None = None
     starving: bool = False
     """Whether the workers of a local run compete for this machine's CPU; always False on Kubernetes."""
     nodes_known: bool = True
     """Whether the workers are pods, whose nodes are known; False in a local run."""
     suspect_nodes: tuple[str, ...] = ()
-    """The nodes that any of the operator's jobs has recently found slow, which replacement pods should
-    avoid."""
+    """The nodes that any of the operator's jobs has recently found slow."""
     single_node: bool = False
     """Whether the cluster has only one node for jobs, so a replacement cannot avoid it."""
     is_queued: bool = False
-    """Whether Kueue has admitted the job, which may therefore run only one extra pod for a replacement at a
-    time."""
+    """Whether Kueue has admitted the job, which may therefore run only one extra pod at a time."""
     starts_fail: bool = False
-    """Whether new workers fail before they can train, so a worker that restarts in place might never
-    return."""
+    """Whether new workers fail before they can train, so that a restarted one might never return."""
     restarts_all: bool = False
-    """Whether replacing one worker restarts all of them, as in a DDP job. A single worker can then neither
-    restart in its pod nor hand over to a replacement that runs beside it."""
+    """Whether replacing one worker restarts all, as in a DDP job, which rules out restarts and surges."""
     no_restart: str = ""
     """Why no worker may be restarted or replaced; empty if nothing forbids it."""
     rule: StragglerRule = StragglerRule.THRESHOLD
     start_seconds: float = 0.0
     """How long the job's pods take to start; 0 if unknown."""
     pull_seconds: float = 0.0
-    """The part of a pod's start time (`start_seconds`) that goes to pulling images and running init
-    containers beforehand. Training continues during it, even if all workers must restart."""
+    """The part of `start_seconds` for pulls and init containers, during which training continues."""
 
     def fault_domains(self) -> dict[int, str]:
-        """Return by rank what a worker's slowness is blamed on.
-
-        That is its node's name, or `worker <rank>` if the node is unknown or the cluster has no other.
-        """
+        """Return each rank's fault domain."""
         can_leave = self.nodes_known and not self.single_node
         return {
             member.rank: member.node if can_leave and member.node else f"worker {member.rank}"
@@ -129,28 +113,21 @@ class WorkerHealth(Struct, frozen=True, kw_only=True):
     attempt: int
     state: State
     ratio: float | None = None
-    """The factor by which the worker is slower than its peers: the slowdown that the aggregator measured, or
-    else its median step time divided by theirs. None if it could not be compared."""
+    """The measured slowdown, or else the median step time over the peers'; None if it was not compared."""
     streak: int = 0
-    """For how many metrics windows (periods over which step times are compared) in a row the worker has been
-    slow."""
+    """For how many windows in a row the worker has been slow."""
     patience: int = 0
-    """For how many metrics windows (periods over which step times are compared) in a row the worker must now
-    be slow to count as a straggler."""
+    """How many such windows make it a straggler now."""
     cause: Cause = ""
     """Why the worker is slow, such as `data` or `throttling`; empty if it is not, or the cause is unknown."""
     reason: str
-    """The explanation of the worker's state in words, including why a straggler is not restarted or
-    replaced."""
+    """The worker's state in words, including why a straggler is not restarted or replaced."""
     guard: str = ""
-    """The CamelCase name of the check that keeps this straggler from being restarted or replaced, such as
-    `Cooldown`; empty if none does."""
+    """The name of the guard that keeps this straggler, such as `Cooldown`."""
     decision: str = ""
-    """Why this straggler is not restarted or replaced now, in words; empty if nothing blocks that. The same
-    text ends `reason`."""
+    """The same in words, which also end `reason`."""
     lost_seconds: float | None = None
-    """The seconds that a slow worker has cost the job since it became slow. None unless the job uses the
-    straggler rule BreakEven and that time has been measured."""
+    """The lost time since the worker became slow; None unless the rule BreakEven has measured it."""
 
 
 class Remediation(Struct, frozen=True, kw_only=True):
@@ -159,20 +136,16 @@ class Remediation(Struct, frozen=True, kw_only=True):
     kind: RemediationKind
     rank: int
     attempt: int
-    """Which of the rank's successive workers (its attempt number, from 1) the action applies to: the slow one
-    or, for the kind `CancelSurge`, the replacement to cancel."""
+    """The slow worker's attempt or, for `CancelSurge`, that of the replacement to cancel."""
     avoid: tuple[str, ...] = ()
-    """The nodes that the new pod should avoid: first the straggler's own, then those most suspected of being
-    slow."""
+    """The nodes for the new pod to avoid: first the straggler's own, then the most suspected."""
     reason: str
     dry: bool = False
     """Whether the action is only reported and not carried out, as in mode DryRun."""
     others: tuple[int, ...] = ()
-    """The other slow ranks that are replaced together with `rank`: those on its node, or on any node if all
-    workers restart. For the kind `CancelSurge`, the other ranks whose replacements are cancelled."""
+    """The other ranks that are replaced together with `rank`, or whose replacements are cancelled."""
     facts: str = ""
-    """A sentence that says how much time the worker has cost the job, and what a new pod costs. It is empty
-    unless the action was chosen by weighing the two (the straggler rule BreakEven)."""
+    """Under the rule BreakEven, a sentence on the worker's lost time and the price."""
 
 
 class Event(Struct, frozen=True, kw_only=True):
@@ -199,42 +172,31 @@ class RankRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     attempt: int
     start: int = 0
     warm: int = 0
-    """How many metrics windows (periods over which step times are compared) the worker has taken part in
-    since it started. The count stops at one above `warmUpWindows`."""
+    """The windows since the worker started, up to one above `warmUpWindows`."""
     missed: int = 0
-    """For how many of the latest windows (periods over which step times are compared) in a row the worker has
-    had no usable metrics."""
+    """For how many windows in a row it has had no usable metrics."""
     streak: int = 0
-    """For how many metrics windows (periods over which step times are compared) in a row the worker has been
-    slow, ignoring windows without data."""
+    """For how many windows in a row it has been slow, ignoring those without data."""
     calm: int = 0
-    """For how many metrics windows (periods over which step times are compared) in a row a straggler has been
-    as fast as its peers again."""
+    """For how many windows in a row a straggler has been as fast as its peers again."""
     peers: float = 0.0
     """The median step time of the other workers, in seconds, when this one was last slow."""
     straggler: bool = False
-    """Whether the rank was found to be a straggler, and has not yet recovered. If the job's straggler rule is
-    Threshold, which only compares step times, this stays set after a restart or a replacement."""
+    """Set until the rank has recovered. Under the rule Threshold, that outlasts a remediation."""
     fast_blocks: int = 0
-    """For how many blocks (of up to 20 iterations) a former straggler has not been slow. After
-    `FOLLOW_UP_BLOCKS`, it counts as recovered. Only the straggler rule BreakEven sets this."""
+    """Under the rule BreakEven, for how many blocks a former straggler has not been slow."""
     was_fast: bool = False
-    """Whether the rank's current process has been as fast as its peers after warming up. Only the straggler
-    rule BreakEven sets this."""
+    """Under the rule BreakEven, whether the current process has been as fast as its peers."""
     urgent: bool = False
-    """Whether the rank became a straggler while more workers were slow than the job has backup workers. It is
-    then replaced sooner, even after another straggler has been replaced."""
+    """Whether it became a straggler while the job had no slack. It is then replaced sooner."""
     restarted: bool = False
     """Whether the worker was already restarted in its current pod since it became a straggler."""
     places: tuple[str, ...] = ()
-    """The latest nodes on which the rank has been a straggler. If the nodes are unknown, each entry is
-    `attempt <n>` instead, which stands for the rank's nth worker."""
+    """The latest places in which the rank has been a straggler; see `detection.place_of`."""
     useless_moves: int = 0
-    """How many replacements in a row have left the rank about as slow as before. Only the straggler rule
-    BreakEven counts them."""
+    """Under the rule BreakEven, how many replacements in a row have left it about as slow as before."""
     told: tuple[str, ...] = ()
-    """The reasons of the Kubernetes events that were already emitted for this straggler, and are not
-    repeated."""
+    """The reasons of the events that were emitted for this straggler."""
 
 
 class RemediationRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -247,24 +209,17 @@ class RemediationRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How often the slow worker had been restarted in its pod when this remediation was decided."""
     at: Timestamp
     others: tuple[tuple[int, int], ...] = ()
-    """For each other slow worker that is replaced at the same time, its rank and its attempt number, which
-    rises with each replacement."""
+    """The rank and attempt of each other worker that is replaced at the same time."""
     fault_domain: str = ""
-    """The node that the slow workers leave, or `worker <rank>` if the node is unknown or the cluster has no
-    other. Only the straggler rule BreakEven sets this."""
+    """Only the rule BreakEven sets this."""
     stages_left: int = 0
-    """A count that falls as a replacement progresses: 2 for each new pod that does not run yet, and 1 for
-    each that runs but has not taken over."""
+    """2 for each new pod that does not run yet, and 1 for each that runs but has not taken over."""
     progressed_after: float = 0.0
-    """The seconds from the start of a replacement (`at`) until one of its new pods last began to run or took
-    over. Its timeouts count from then."""
+    """The seconds from `at` until a new pod last made progress. The timeouts count from then."""
 
     @property
     def attempts(self) -> dict[int, int]:
-        """By rank, the attempt number of each slow worker that is restarted or replaced.
-
-        That number counts a rank's successive workers from 1, and so tells the slow one from its replacement.
-        """
+        """By rank, the attempt of each slow worker that is restarted or replaced."""
         return {self.rank: self.attempt, **dict(self.others)}
 
     def without(self, ranks: Collection[int]) -> Self | None:
@@ -295,11 +250,9 @@ class NodeSuspicion(Struct, frozen=True, kw_only=True):
     node: str
     weight: float
     at: Timestamp
-    """The Unix time at which a worker was last found slow on the node. The suspicion's `weight` decays from
-    then."""
+    """When a worker was last found slow on the node. `weight` decays from then."""
     evidence: str = ""
-    """Why the node is suspected: a sentence that names the worker that was slow on it, its slowdown and the
-    cause."""
+    """A sentence that names the worker that was slow there, its slowdown and the cause."""
     slowdown: float = 1.0
     """The factor by which the last slow worker on this node was slower than its peers; 1 if it is unknown."""
 
@@ -309,7 +262,7 @@ class ProgressMark(Struct, frozen=True, kw_only=True):
 
     epoch: int
     at: float
-    """The Unix time of the scrape at which this progress was read, by the clock of the metrics source."""
+    """The Unix time of the scrape, by the clock of the metrics source."""
     blocks: int
     examples: float
 
@@ -321,67 +274,49 @@ class FollowUp(Struct, frozen=True, kw_only=True, omit_defaults=True):
     rank: int
     attempt: int
     start: int = 0
-    """How often the slow worker had been restarted in its pod. This tells the slow process from a later one
-    in the same pod."""
+    """The slow worker's restarts in place, which tell its process from a later one in the same pod."""
     node: str = ""
     at: Timestamp = 0.0
-    """The Unix time at which the slow worker's restart or replacement was decided."""
     by_thresholds: bool = False
-    """Whether the worker was found slow only by comparing its step time with its peers', and not by the
-    aggregator's analysis of the time that it cost the job. That comparison is then needed to tell whether its
-    new process is slow too."""
+    """Whether only the thresholds found the worker slow, so that they must judge its successor too."""
     cause: str = ""
     """Why the worker was slow before its restart or replacement; empty if that is unknown."""
     slowdown: float = 1.0
     examples_per_second: float = 0.0
     """The job's throughput before the slow worker was restarted or replaced; 0 if unknown."""
     arrived: ProgressMark | None = None
-    """The job's progress when the restarted or replaced worker was first seen to be ready; None until
-    then."""
+    """The job's progress when the new process was first seen to be ready."""
     warm: ProgressMark | None = None
     """The job's progress when the restarted or replaced worker had warmed up; None until then."""
 
 
 class BreakEvenHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The stored state of the break-even rule, which replaces a slow worker once that pays.
-
-    The time that each slow worker has cost is not stored here, but kept by the aggregator.
-    """
+    """The stored state of the break-even rule. The aggregator, and not this, keeps the lost times."""
 
     block: tuple[int, int] = (0, 0)
-    """The aggregator's attempt number (which rises each time it is replaced), and how many blocks (of up to
-    20 iterations) it had analyzed, at the last check for slow workers. This keeps a block from being counted
-    twice."""
+    """The aggregator's epoch and its count of blocks at the last check, so that none is counted twice."""
     price: float = 0.0
-    """The seconds of training time that the job's next replacement of a slow pod is assumed to cost; 0 before
-    the first assessment."""
+    """The price of the next replacement; 0 before the first assessment."""
     failures: tuple[Timestamp, ...] = ()
     """The Unix times at which replacements turned out not to have helped."""
     follow_ups: tuple[FollowUp, ...] = ()
     slow_since: ProgressMark | None = None
     """The job's progress when its set of stragglers last changed; None without stragglers."""
     breaker_blocks: int = 0
-    """For how many more blocks (of up to 20 iterations) replacements are paused, because too many workers
-    were slow at once. A worker that is clearly slower than the rest is still replaced."""
+    """For how many more blocks replacements are paused, because too many workers were slow at once."""
     missed_saving: float = 0.0
-    """In modes Observe and DryRun, which replace no slow worker, the most seconds that mode Enforce would
-    have saved on any one slowdown."""
+    """In modes Observe and DryRun, the most seconds that Enforce would have saved on one slowdown."""
     room_wait: RoomWait = RoomWait()
 
 
 class StragglerHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What straggler detection remembers about one job between assessments.
-
-    Its size is bounded: a record per worker, the restarts and replacements that still count against the
-    budgets, and at most 16 suspected nodes.
-    """
+    """What straggler detection remembers about one job between assessments. Its size is bounded."""
 
     epoch: int = 0
-    """Which of the job's successive aggregators (its attempt number, from 1) supplied the metrics that were
-    last checked for slow workers."""
+    """The aggregator that supplied the metrics that were last checked."""
     window_id: int = 0
     windows: int = 0
-    """How many metrics windows, the periods over which workers are compared, have been assessed in total."""
+    """How many windows have been assessed in total."""
     workers: int = 0
     backups: int = 0
     """The number of backup workers at the last assessment."""
@@ -392,12 +327,10 @@ class StragglerHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
     baseline: float = 0.0
     """The job's usual median iteration time in seconds; 0 while unknown."""
     baseline_windows: int = 0
-    """How many metrics windows (periods over which step times are compared) the job's usual iteration time,
-    `baseline`, is averaged over; at most 8."""
+    """How many windows `baseline` is averaged over."""
     breaker_open: bool = False
     breaker_calm: int = 0
-    """How many metrics windows (periods over which step times are compared) in a row have been normal since a
-    job-wide slowdown paused replacements. Replacements resume after `recovery.windows` of them."""
+    """How many windows in a row have been normal since the breaker opened."""
     told: tuple[str, ...] = ()
     """The reasons of the once-per-job Kubernetes events that were already emitted, and are not repeated."""
     break_even: BreakEvenHistory = BreakEvenHistory()
@@ -413,5 +346,4 @@ class Assessment(Struct, frozen=True, kw_only=True):
     notices: tuple[Event, ...] = ()
     conditions: tuple[Condition, ...] = ()
     fresh: bool = False
-    """Whether the assessment had new measurements: step times for a new period or, under the straggler rule
-    BreakEven, the aggregator's analysis of further iterations."""
+    """Whether the assessment had a new window or, under the rule BreakEven, a new block."""

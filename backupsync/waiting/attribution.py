@@ -24,20 +24,15 @@ from backupsync.waiting.steps import Step, Steps, excess_of, lower_quartile, ran
 from backupsync.waiting.totals import MIN_UNEXPLAINED, merged
 
 _LATE_DIVISOR: Final = 2
-"""A rank shares the blame for an iteration's waiting if it is behind the fast ranks by at least the last
-rank's delay divided by this. One that is less late has hardly made anybody wait, because the last rank hides
-it."""
+"""A rank shares the blame from the last rank's delay divided by this. The last rank hides a smaller one."""
 _MET_EARLIER: Final = 1.05
-"""If an iteration's last rank had its gradient only after this multiple of the longest step time, the ranks
-are taken to have also waited for each other in collectives earlier in the iteration. A smaller difference may
-be an error of measurement."""
+"""If the last rank was ready only after this multiple of the longest step, the ranks also waited for each
+other in earlier collectives. A smaller difference may be an error of measurement.
+"""
 _LATE_DIVISOR_IF_MET_EARLIER: Final = 10
-"""If the ranks waited for each other in several collectives of an iteration, a rank shares the blame once it
-is behind the fast ranks by the last rank's delay divided by this. The bar is low, because another rank may
-have been last in an earlier collective."""
+"""The divisor in that case. The bar is low, because another rank may have been last in an earlier one."""
 _CLEARLY_LATE: Final = 0.1
-"""An unexplained delay below this fraction of the same rank's longest one counts as waiting, but is left out
-of the details that the report gives on that rank. In such an iteration, the rank was last by chance."""
+"""Below this fraction of its longest delay, a rank was last by chance, and the report's details omit it."""
 
 
 class _Iteration(NamedTuple):
@@ -45,23 +40,17 @@ class _Iteration(NamedTuple):
     usual: Step
     seconds: float
     ready: float
-    """The seconds from the iteration's start until its last rank had its gradient ready. That is the longest
-    step time, or more if the ranks also waited for each other in earlier collectives."""
+    """When the last rank had its gradient: after the longest step, or later with earlier collectives."""
     late_start: Delay | None
 
 
 class WaitAnalyzer:
-    """Works out which ranks a job has waited for, and why, from each iteration's step times.
-
-    The result for each block of up to 20 iterations is a `Waiting` record for the job's trace.
-    """
+    """Works out which ranks a job has waited for, and why, from each iteration's step times."""
 
     def __init__(self) -> None:
         self.nodes: dict[int, str] = {}
-        """By rank, the name of the node on which it runs, for the report."""
         self._largest: int | None = None
-        """The rank that had the largest input in every recent iteration, and can thus be blamed for uneven
-        batches. None if there is no such rank, so that the next costly batch may go to any."""
+        """The rank, if any, that had the largest input in every recent iteration."""
         self._meter = LossMeter()
         self._open: list[_Iteration] = []
 
@@ -75,12 +64,11 @@ class WaitAnalyzer:
         arrivals: Arrivals | None = None,
         late_start: Delay | None = None,
     ) -> bool:
-        """Record each rank's step in an iteration of `seconds`, for the analysis of whom the job waits for.
+        """Record an iteration of `seconds`, and return whether enough are recorded to call `flush`.
 
-        Returns whether enough iterations are recorded to analyze them with `flush`. `ready` is when the last
-        rank had its gradient, if collectives made that later than the longest step. `dropped` has the late
-        steps that ran to their end during the iteration, for which nobody has waited. `arrivals` is given if
-        the iteration had a backup worker, and `late_start` if its last rank had other work first.
+        `ready` is when the last rank had its gradient, if collectives made that later than the longest step.
+        `dropped` has the late steps that ran to their end, for which nobody has waited. `arrivals` is given
+        if the iteration had a backup worker, and `late_start` if its last rank had other work first.
         """
         if steps and len(steps.keys() | dropped.keys()) > 1:
             self._meter.add(steps, seconds, dropped, arrivals)
@@ -93,11 +81,7 @@ class WaitAnalyzer:
         self._meter.forget(rank)
 
     def flush(self, at: float, iteration: int) -> Waiting | None:
-        """Analyze the iterations added since the last call, and return their `Waiting` trace record.
-
-        The record is stamped with the time `at`, in seconds, and with `iteration`, the number of updates
-        applied so far. Returns None if no iterations were added.
-        """
+        """Analyze the iterations since the last call, if any. `at` and `iteration` stamp the result."""
         block = self._open
         self._open = []
         if not block:
@@ -127,11 +111,9 @@ class WaitAnalyzer:
         )
 
     def _divide(self, block: Sequence[_Iteration]) -> tuple[list[Delay], list[Delay]]:
-        """Attribute the waiting in these iterations to ranks and causes, and return two lists of delays.
+        """Return the delays of steps that took too long, and of those that began late.
 
-        The first has the steps that took too long, and the second those that began late. Both leave out the
-        waiting that a backup worker would have prevented if it had not been standing in for a persistently
-        slow worker.
+        Both leave out the waiting that a backup worker would have prevented, had no slow worker occupied it.
         """
         delays: list[Delay] = []
         late_starts = []
@@ -144,11 +126,7 @@ class WaitAnalyzer:
         return delays, late_starts
 
     def _indirect_delay(self, loss: Loss) -> Delay:
-        """Return the time that a slow rank has cost the job apart from the waiting for its own steps.
-
-        That is the work that it did not do, and other ranks' pauses that no backup worker was free to hide.
-        `loss` is the record of the time lost to that rank, and not a training loss.
-        """
+        """Return what a slow rank has cost apart from the waiting for its own steps."""
         return Delay(
             cause=loss.cause,
             seconds=sum(waits.get(loss.rank, 0.0) for waits in self._meter.avoidable_waits),
@@ -159,10 +137,7 @@ class WaitAnalyzer:
         )
 
     def _delays(self, iteration: _Iteration, explained_seconds: float) -> Iterator[Delay]:
-        """Yield an iteration's waiting time, divided among the late ranks and their causes.
-
-        `explained_seconds` of it have already been attributed, and are left out.
-        """
+        """Divide an iteration's waiting, apart from `explained_seconds`, among the late ranks and causes."""
         if len(iteration.steps) == 1:
             return
         busy_seconds = sorted(step.busy for step in iteration.steps.values())
@@ -181,10 +156,7 @@ class WaitAnalyzer:
             yield self._delay(iteration, cause, rank, waiting_seconds * seconds / total_excess)
 
     def _delay(self, iteration: _Iteration, cause: str, rank: int, seconds: float) -> Delay:
-        """Build the record of `seconds` of waiting for a rank, with the details that suit its cause.
-
-        These can be the rank's node, its slowdown and the line of its script.
-        """
+        """Build the record of `seconds` of waiting for a rank, with the details that suit its cause."""
         if cause == "batches" and rank != self._largest:
             return Delay(cause=cause, seconds=seconds)
         delay = Delay(cause=cause, seconds=seconds, rank=rank, node=self.nodes.get(rank, ""))
@@ -202,10 +174,7 @@ class WaitAnalyzer:
 
 
 def _rank_with_largest_inputs(iterations: Iterable[Steps]) -> int | None:
-    """Return the rank whose input batch was the largest in every one of these iterations.
-
-    Returns None if there is no such rank, or the iterations are too few to rule out chance.
-    """
+    """Return the rank with the largest input in every iteration, if those are enough to rule out chance."""
     ranks = [max(steps, key=lambda rank: steps[rank].size) for steps in iterations if steps]
     if len(ranks) >= BLOCK and len(set(ranks)) == 1:
         return ranks[0]
@@ -213,10 +182,7 @@ def _rank_with_largest_inputs(iterations: Iterable[Steps]) -> int | None:
 
 
 def _late_from(busy_seconds: Sequence[float], ready: float) -> float:
-    """Return the step time in seconds from which a rank shares the blame for an iteration's waiting.
-
-    `busy_seconds` has all ranks' step times, and `ready` is the seconds after which the last rank was ready.
-    """
+    """Return the step time from which a rank shares the blame for an iteration's waiting."""
     fast = lower_quartile(busy_seconds)
     longest = max(busy_seconds)
     met_earlier = ready >= _MET_EARLIER * longest
@@ -225,11 +191,7 @@ def _late_from(busy_seconds: Sequence[float], ready: float) -> float:
 
 
 def _line(own: Step, excess: Excess) -> str:
-    """Return the source line of the user's script at which a late rank has lost the most time.
-
-    `own` is the rank's step, with a line sampled in forward, one in backward and one outside them. `excess`
-    says how much longer each of those phases took than on the faster ranks, and the largest selects the line.
-    """
+    """Return the script's line that was sampled in the phase in which a late rank has lost the most."""
     phases = (
         (excess.forward_seconds, own.forward_line),
         (excess.backward_seconds, own.backward_line),
@@ -239,10 +201,7 @@ def _line(own: Step, excess: Excess) -> str:
 
 
 def _added(delays: Iterable[Delay]) -> list[Delay]:
-    """Return one summed delay for each pair of cause and rank.
-
-    A sum names the script's line from the longest of its delays that has one.
-    """
+    """Sum the delays by cause and rank. A sum has the script's line from the longest that has one."""
     totals: dict[tuple[str, int | None], Delay] = {}
     longest: dict[tuple[str, int | None], float] = {}
     for delay in sorted(delays, key=lambda delay: -delay.seconds):
@@ -259,12 +218,7 @@ def _added(delays: Iterable[Delay]) -> list[Delay]:
 def _with_unknown_causes(
     delays: Sequence[Delay], block: Sequence[_Iteration], seconds: float
 ) -> tuple[Delay, ...]:
-    """Return the delays, with the cause `unknown` given to those that nothing explains.
-
-    Such a delay names its rank only if that rank is slow, or its delay is far longer than a typical rank's
-    and at least `MIN_UNEXPLAINED` of `seconds`, the total duration of the iterations in `block`. The rest are
-    merged into one delay without a rank.
-    """
+    """Give the cause `unknown` to unexplained delays, which name a rank only if it stands out."""
     result = [delay for delay in delays if delay.cause != UNEXPLAINED]
     unexplained = {
         delay.rank: delay for delay in delays if delay.cause == UNEXPLAINED and delay.rank is not None
@@ -284,10 +238,7 @@ def _with_unknown_causes(
 
 
 def _allocator_seconds(rank: int, block: Sequence[_Iteration]) -> float:
-    """Return how much of a rank's delay in these iterations may be harmless overhead of `malloc`.
-
-    That is its kernel time beyond a healthy rank's, up to `ALLOCATOR_SHARE` of the healthy compute time.
-    """
+    """Return how much of a rank's delay in these iterations may be harmless overhead of `malloc`."""
     pairs = [(entry.steps[rank], entry.usual) for entry in block if rank in entry.steps]
     extra = sum(own.system - usual.system for own, usual in pairs)
     return min(max(0.0, extra), ALLOCATOR_SHARE * sum(usual.compute for _, usual in pairs))

@@ -16,22 +16,19 @@ from backupsync.waiting.causes import SLOW_MACHINE
 from backupsync.waiting.totals import MIN_SHARE, Finding, TimeBreakdown
 
 _KEPT_ITERATIONS: Final = 9
-"""How many recent iterations the advice to balance batch sizes takes its median times from. They are few, so
-that the advice ends soon after a slow worker has recovered."""
+"""The medians cover few iterations, so that the advice ends soon after a slow worker has recovered."""
 _MIN_GAIN: Final = 0.05
 """The fraction of the time per example that smaller batches for slow workers must save to be recommended."""
 _MIN_EXAMPLES: Final = 2
 """The smallest micro-batch to recommend. Batch normalization cannot train on a single example."""
 _MAX_REDUCTION: Final = 4
-"""The recommended `minBatchSize` is `batchSize` divided by this, but at least 2 examples per micro-batch.
-That evens out the step times of machines that are up to this many times slower."""
+"""The advised `minBatchSize` is `batchSize` over this, which evens out machines that much slower."""
 _DDP_MAX_GROWTH: Final = 1.5
-"""The `max_batch_size` that is recommended for balancing a DDP job, as a multiple of its batch size. A DDP
-job keeps its global batch size, so the fast ranks must have room for the examples of the slow ones."""
+"""A DDP job keeps its global batch size, so the fast ranks need room for the slow ones' examples."""
 _STILL_LATE: Final = 1.25
-"""In a job that already balances its batch sizes, a rank is reported as still late if all its recent steps
-take more than this multiple of the fastest rank's median. Balancing chooses among only a few batch sizes, so
-smaller differences are normal."""
+"""With balanced batches, a rank is still late if all its recent steps take this multiple of the fastest
+rank's median. Balancing has only a few batch sizes, so smaller differences are normal.
+"""
 _TOO_NOISY: Final = "the step times vary too much for balancing to measure the workers' speeds"
 
 
@@ -43,10 +40,7 @@ class Option(NamedTuple):
 
 
 class Estimate(NamedTuple):
-    """The expected gain from giving a job's slower workers smaller batches.
-
-    The job's report and `backupsync plan` both show it.
-    """
+    """The expected gain from giving a job's slower workers smaller batches."""
 
     option: Option
     gain: float
@@ -71,11 +65,7 @@ class Estimate(NamedTuple):
 
 
 def server_option(manifest: Mapping[str, Any], batches_per_epoch: int | None) -> Option | None:
-    """Return the settings with which a parameter server job could give slower workers smaller batches.
-
-    Returns None if the job already does that or cannot, as when its dataset has no length
-    (`batches_per_epoch` is None).
-    """
+    """Return how a parameter server job could balance its batches; None if it does already, or cannot."""
     spec = manifest.get("spec", {})
     micro_batches = suggestions.micro_batches(spec)
     batch_size = value_of(spec, "training.batchSize") or 0  # a script with its own optimizer has none
@@ -92,35 +82,27 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
     """The times of a job's last few iterations, from which the gain of balanced batches is estimated."""
 
     steps: dict[int, list[float]] = {}
-    """By rank, the seconds for loading and computing in each of the worker's latest steps. As many are kept
-    as batch balancing uses to compare workers."""
+    """By rank, the seconds for loading and computing in each of its latest steps."""
     updates: list[tuple[float, float]] = []
-    """Two times in seconds for each recent iteration. The first is its duration times the live workers,
-    divided by the batches that it trained on. The second is its duration minus its longest worker step, which
-    counts as communication."""
+    """For each recent iteration, its duration times the live workers per trained batch, and its duration
+    beyond its longest step, which counts as communication.
+    """
     longest: float = 0.0
     trained: float = 0.0
-    """How many batches have been trained on so far in the current iteration, over all workers. The field
-    `longest` has the seconds of that iteration's longest step so far."""
+    """The batches trained on so far in the current iteration, whose longest step is `longest`."""
     ddp_batch_size: int = 0
     """The batch size per rank of a DDP job in which all ranks have the same one; 0 for any other job."""
     can_balance: dict[int, bool] = {}
-    """By rank, whether `backupsync.ddp.balance` could change the batch size of the worker's DataLoader.
-    A rank without a DataLoader is missing."""
+    """By rank, whether `backupsync.ddp.balance` could change its DataLoader, if it has one."""
     ddp: bool = False
     backups: bool = False
     not_awaited: int = 0
-    """How many of the live workers an update does not wait for. It is 0 in a DDP job, whose all-reduce also
-    waits for the slow ranks that leave out their backward pass."""
+    """How many live workers an update does not wait for. A DDP job's all-reduce waits for all."""
     smaller: dict[int, bool] = {}
-    """By rank, whether the worker's latest batch was made smaller because it is slow. Empty if the job does
-    not balance its batch sizes."""
+    """By rank, whether its latest batch was made smaller; empty if the job does not balance."""
 
     def add_gradient(self, line: Gradient) -> None:
-        """Record a worker's step time from a gradient's trace record.
-
-        A step that was cut short, or included the work of a missing worker, is ignored.
-        """
+        """Record a worker's step time, unless the step was cut short or did a missing worker's work."""
         seconds = (line.compute_seconds or 0.0) + (line.data_seconds or 0.0)
         if line.batches or line.reason not in (None, "late") or not 0 < seconds < math.inf:
             return
@@ -149,11 +131,7 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         self.not_awaited = 0 if self.ddp else max(0, line.live - line.required)
 
     def advise(self, breakdown: TimeBreakdown, option: Option | None) -> TimeBreakdown:
-        """Return `breakdown` with advice on balanced batch sizes, if there is any to give.
-
-        The advice is appended to the remedy of the largest cause of waiting that balancing would help.
-        `option` says how the job could balance; a DDP job needs none.
-        """
+        """Append advice on balanced batches to the remedy of the largest cause that they would help."""
         balanceable = _balanceable_findings(breakdown)
         if not balanceable:
             return breakdown
@@ -169,12 +147,7 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         return structs.replace(breakdown, findings=tuple(findings))
 
     def estimate(self, breakdown: TimeBreakdown | None, option: Option | None) -> Estimate | None:
-        """Estimate the gain from giving slower workers smaller batches, within the limits of `option`.
-
-        The gain is at most the waiting for slow machines and loaders in `breakdown`, the analysis of the
-        job's time. Returns None if either argument is None, if the job already balances its batch sizes, or
-        if the gain is too small or uncertain.
-        """
+        """Estimate the gain from balancing within `option`; None if it is small, uncertain or moot."""
         if self.smaller or not (option and self.updates and breakdown):
             return None
         waiting_ratio = sum(finding.ratio for finding in _balanceable_findings(breakdown))
@@ -231,10 +204,7 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         return {rank: median(times[-_KEPT_ITERATIONS:]) for rank, times in self.steps.items()}
 
     def _typical_gain(self, limits: Limits) -> float:
-        """Estimate the fraction of the time per example that balanced batch sizes would save.
-
-        `limits` has the allowed batch sizes. This assumes that every step takes its worker's median time.
-        """
+        """Estimate the fraction of the time per example saved if every step took its worker's median time."""
         steps = list(self._typical_steps().values())
         current_seconds, communication = map(median, zip(*self.updates, strict=True))
         if (gain := expected_gain(steps, limits)) < _MIN_GAIN:
@@ -245,10 +215,9 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         return float(1 - (computing + iterations * communication) / current_seconds)
 
     def _replayed_gain(self, shares: Mapping[int, float]) -> float:
-        """Return the fraction of the time per example that balanced batches would have saved recently.
+        """Return the same for the actual recent steps, whose pauses and costly batches would remain.
 
-        `shares` has each rank's batch as a fraction of the full size. The actual step times are used, because
-        the job would still have waited for their pauses and costly batches.
+        `shares` has each rank's batch as a fraction of the full size.
         """
         count = max(map(len, self.steps.values()))
         # A worker whose steps are often cut short has fewer times, so they are repeated.
@@ -267,10 +236,7 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
 
 
 def _balanceable_findings(breakdown: TimeBreakdown) -> list[Finding]:
-    """Return the causes of waiting that smaller batches for slow ranks would help, the largest first.
-
-    These are slow machines and slow data loading on ranks that the job really waits for.
-    """
+    """Return the slow machines and loaders that the job really waits for, the largest first."""
     causes = {*SLOW_MACHINE, "data"}
     findings = []
     for finding in breakdown.findings:

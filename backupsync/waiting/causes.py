@@ -8,8 +8,7 @@ class Wording(NamedTuple):
 
     title: str
     remedy: str = ""
-    """What to do about the cause; empty if the measurements fit several causes, which need different
-    remedies."""
+    """Empty if the measurements fit several causes, which need different remedies."""
 
 
 CAUSES: Final = {
@@ -38,12 +37,10 @@ CAUSES: Final = {
     "extra": Wording("work that only one rank does"),
     "unknown": Wording("unknown cause"),
 }
-"""The title and the suggested fix of each cause of waiting, by its name in the trace, the status and the
-metrics."""
+"""The wording of each cause, by its name in the trace, the status and the metrics."""
 SLOW_MACHINE: Final = frozenset({"compute", "contention", "throttling"})
 CURABLE: Final = SLOW_MACHINE | {"push", "data"}
-"""The reasons for a worker's slowness that replacing its pod can fix, provided that the other workers are not
-affected too."""
+"""The causes that a new pod can fix, provided that the other workers are not affected too."""
 PERSISTENT_WORKERS: Final = (
     "if the dataset stays the same between epochs, create the DataLoader once, with persistent_workers=True"
 )

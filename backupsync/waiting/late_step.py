@@ -13,37 +13,27 @@ from backupsync.waiting.slow_ranks import UNEXPLAINED, Slowness
 from backupsync.waiting.steps import MAX_SIZE_EXPONENT, NOISE_SECONDS, SLICE_SECONDS, Step
 
 _NOISE_SHARE: Final = 0.03
-"""A difference between two ranks' times counts as noise below this fraction of the step time of a rank that
-is not slow, and always below `NOISE_SECONDS`. The limit is relative, because longer steps vary by more."""
+"""The fraction of a healthy step that counts as noise. It is relative, as longer steps vary by more."""
 _MIN_SIZE_EXPONENT: Final = 0.2
-"""A larger input can explain a rank's delay only if compute time grows faster than the input's size to this
-power."""
+"""A larger input can explain a delay only if compute time grows with a higher power of the size."""
 _LARGER_INPUT: Final = 1.02
-"""The factor by which a late rank's input must exceed a healthy rank's in size to explain the delay. The late
-rank of a job with nearly equal batches often has a slightly larger one by chance."""
+"""How much larger an input must be to explain a delay. A slightly larger one is often chance."""
 _MAX_CPU_WAIT_SHARE: Final = 0.5
-"""The most CPU waiting time that can excuse a late rank's slow data loading, transfer or other work, as a
-fraction of the step time of a rank that is not slow. The waits of all threads add up, so without a limit they
-could hide a data loader that really stalls."""
+"""The most CPU waiting, as a fraction of a healthy step, that can excuse slow loading or other work. The
+waits of all threads add up, so without a limit they could hide a loader that really stalls.
+"""
 _OTHER_WORK_NOISE: Final = 0.1
-"""A late rank's time outside forward and backward may exceed a healthy rank's by this fraction of the latter,
-before it is reported as extra work. Ranks that run the same code differ by that much."""
+"""Ranks that run the same code differ by this fraction in their time outside forward and backward."""
 _OTHER_WORK_GROWTH: Final = 1.5
-"""If a rank's forward and backward are longer by some fraction, its time outside them may be longer by this
-multiple of that fraction before it counts as work that only this rank does. Such work, as for the loss or a
-frozen model, grows with whatever has lengthened the passes."""
+"""The time outside the passes may grow by this multiple of their growth before it counts as extra work. Such
+work, as for the loss or a frozen model, grows with whatever has lengthened the passes.
+"""
 
 
 def causes_of(own: Step, usual: Step, slowness: Slowness, exponent: float) -> Iterator[tuple[str, float]]:
-    """Yield each cause's name, such as "gc" or "data", with the seconds that it has added to a step.
+    """Yield each cause with the seconds that it has added to a step.
 
     The seconds may be 0 or negative, and `UNEXPLAINED` may occur several times.
-
-    Args:
-        own: The step of a late rank.
-        usual: The step of a healthy rank in the same iteration.
-        slowness: What the recent iterations show about the late rank's speed.
-        exponent: The power of its input's size with which the time of a pass grows.
     """
     noise_seconds = max(NOISE_SECONDS, _NOISE_SHARE * usual.busy)
     compute_excess = max(0.0, own.compute - usual.compute)
@@ -78,10 +68,7 @@ def causes_of(own: Step, usual: Step, slowness: Slowness, exponent: float) -> It
 
 
 def _max_input_seconds(own: Step, usual: Step, exponent: float, noise_seconds: float) -> float:
-    """Return the most seconds of a late rank's extra compute time that its larger input can explain.
-
-    `own` is its step, and `usual` a healthy rank's. The result is 0 if the size of the input is not a cause.
-    """
+    """Return the most seconds of a late rank's extra compute time that its larger input can explain."""
     size = own.size / own.batch_size  # a larger batch that balancing has assigned is not uneven
     is_larger = usual.size > 0 and size > _LARGER_INPUT * usual.size
     has_compiled = own.compilations > usual.compilations  # compiling for a new shape is no cost of the size
@@ -92,8 +79,5 @@ def _max_input_seconds(own: Step, usual: Step, exponent: float, noise_seconds: f
 
 
 def _named_above(min_seconds: float, cause: str, seconds: float) -> tuple[str, float]:
-    """Return (`cause`, `seconds`) for a delay above `min_seconds`, and else (`UNEXPLAINED`, `seconds`).
-
-    A shorter delay does not prove its cause.
-    """
+    """Name `cause` only above `min_seconds`, since a shorter delay does not prove it."""
     return (cause if seconds > min_seconds else UNEXPLAINED), seconds

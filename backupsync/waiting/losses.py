@@ -28,23 +28,17 @@ from backupsync.waiting.steps import (
 )
 
 BLOCK: Final = 20
-"""The number of iterations in a block, the unit in which waiting is analyzed and written to the trace. A
-block of long iterations ends sooner."""
+"""The number of iterations in a block. A block of long iterations ends sooner."""
 BLOCK_SECONDS: Final = 120.0
-"""The time after which a block of iterations is analyzed for slow ranks even if it is not full, provided that
-it has enough steps to compare. Two such blocks fill the time for which a slowdown must last before it is
-acted on."""
+"""When a block with enough steps ends early. Two of them fill the time for which a slowdown must last."""
 RECENT_BLOCKS: Final = 4
-"""Over how many blocks of 20 iterations the ranks' step times are compared. A slight slowdown shows only in
-more than one."""
+"""Over how many blocks the ranks are compared. A slight slowdown shows only in more than one."""
 _OFTEN_TIMED: Final = 0.5
-"""The fraction of the recent iterations in which a rank must have a timed step, to be compared with its peers
-iteration by iteration. A rank whose gradients are mostly dropped has fewer, and is compared in another
-way."""
+"""The share of iterations in which a rank must be timed to be compared iteration by iteration."""
 _BEYOND_NOISE: Final = 4.0
-"""If only a few steps show that a rank is slow, its slowdown must exceed this multiple of the usual variation
-between consecutive steps, both as log ratios. With uneven mini-batches, some healthy rank of a large job gets
-five expensive mini-batches in a row every few hours."""
+"""With few steps, a slowdown must exceed this multiple of their usual variation, both as log ratios. With
+uneven mini-batches, some healthy rank of a large job gets five expensive ones in a row every few hours.
+"""
 NO_STEPS: Final[Steps] = MappingProxyType({})
 
 
@@ -66,29 +60,20 @@ class LossMeter:
         self.recent: deque[Steps] = deque(maxlen=RECENT_BLOCKS * BLOCK)
         """Each rank's step times in the recent iterations, scaled as if all ranks had the same batch size."""
         self.exponent = 0.0
-        """The power of its input size with which a step's compute time grows, fitted to the recent steps. It
-        makes steps on inputs of different sizes comparable."""
+        """Fitted to the recent steps, it makes those on inputs of different sizes comparable."""
         self.slow: dict[int, Slowness] = {}
-        """By rank, the cause and the slowdown of each rank that computes slowly, whether or not its machine
-        is the cause."""
+        """The ranks that compute slowly, whether or not their machine is the cause."""
         self.avoidable_waits: list[dict[int, float]] = []
-        """The indirect cost of slow ranks that keep the backup workers occupied. For each iteration that the
-        last `flush` analyzed, it has by slow rank the seconds of waiting for other ranks that a free backup
-        worker would have avoided."""
+        """For each iteration of the last `flush`, by slow rank, what a free backup would have saved."""
         self._stalling: dict[int, Slowness] = {}
         self._since_dropped: dict[int, deque[tuple[Step, Sequence[Steps]]]] = {}
-        """The latest timed steps of each rank whose gradients are mostly dropped. Each is paired with all
-        ranks' steps in the few iterations before it, for comparison."""
+        """The timed steps of ranks that are mostly dropped, each with all steps of the iterations before."""
         self._open: list[_Iteration] = []
 
     def add(
         self, steps: Steps, seconds: float, dropped: Steps = NO_STEPS, arrivals: Arrivals | None = None
     ) -> None:
-        """Record the steps that an iteration of `seconds` waited for, by rank.
-
-        `dropped` has the late steps that ran to their end during the iteration, and were not waited for.
-        `arrivals` says when the accepted gradients arrived, if the iteration had a backup worker.
-        """
+        """Record an iteration; see `WaitAnalyzer.add`."""
         all_steps = with_equal_batches({**dropped, **steps})
         before = list(islice(reversed(self.recent), MIN_PAIRS))
         self.recent.append(all_steps)
@@ -142,10 +127,7 @@ class LossMeter:
         return losses
 
     def _compare_ranks(self, recent: Sequence[Steps]) -> None:
-        """Update which ranks count as slow, from their step times in the `recent` iterations.
-
-        One that was slow stays so until enough steps show that it is fast.
-        """
+        """Update which ranks are slow. One that was stays so until enough steps show that it is fast."""
         self.exponent = size_exponent(recent)
         latest = recent[-BLOCK:]
         counts = Counter(chain.from_iterable(latest))
@@ -162,11 +144,7 @@ class LossMeter:
     def _compare_long_steps(
         self, recent: Sequence[Steps], block_length: int, previously_slow: Collection[int]
     ) -> None:
-        """Update the slow ranks from only the last `block_length` iterations, which are few but long.
-
-        So few steps make a rank newly slow only if its slowdown is far beyond the usual variation in the
-        `recent` iterations. `previously_slow` has the ranks that were slow before these iterations.
-        """
+        """Update the slow ranks from a few long iterations, which show only a slowdown far beyond noise."""
         established = self.slow.keys() if len(recent) >= BLOCK else self.slow.keys() & previously_slow
         found = slow_ranks(recent[-block_length:], self.exponent) | self.slow
         min_gap = _BEYOND_NOISE * _step_noise(recent[-BLOCK:], self.exponent)
@@ -179,9 +157,8 @@ class LossMeter:
     def _slow_among_seldom_timed(self, recent: Sequence[Steps]) -> dict[int, Slowness]:
         """Return the slow ranks among those whose steps are mostly aborted as late, and so seldom timed.
 
-        The slower a rank is, the fewer of its steps run to their end. Those tend to end in a long iteration,
-        such as one in which the other ranks have paused. Each is therefore compared with a fast peer's median
-        step in the iterations before.
+        Their steps tend to end in a long iteration, such as one in which the others have paused. Each is
+        therefore compared with a fast peer's median step in the iterations before.
         """
         if not self._since_dropped:
             return {}
@@ -214,10 +191,7 @@ def _without(steps: Steps, rank: int) -> Steps:
 
 
 def _step_noise(iterations: Sequence[Steps], exponent: float) -> float:
-    """Return how much a rank's compute time usually changes from one step to the next, as a log ratio.
-
-    Each time is first divided by its input size to the power of `exponent`, to make the steps comparable.
-    """
+    """Return how much compute time on equal inputs usually changes between two steps, as a log ratio."""
     log_seconds = defaultdict[int, list[float]](list)
     for steps in iterations:
         for rank, step in steps.items():
@@ -234,7 +208,6 @@ def _median_step(rank: int, iterations: Sequence[Steps]) -> Step | None:
 
 
 def _computing_share(iterations: Sequence[Steps]) -> float:
-    """Return the fraction of a healthy rank's step time that goes to forward and backward."""
     shares = []
     for steps in filter(None, iterations):
         whole_seconds = lower_quartile(step.whole for step in steps.values())
@@ -244,10 +217,7 @@ def _computing_share(iterations: Sequence[Steps]) -> float:
 
 
 def _step_slowdown(slowness: Slowness, computing_share: float) -> float:
-    """Return the factor by which a slow rank's whole step is longer than a healthy one.
-
-    A slow machine's slowdown applies only to computing, which is `computing_share` of a step.
-    """
+    """Return the slowdown of a whole step. A slow machine's applies only to `computing_share` of it."""
     if slowness.cause in SLOW_MACHINE:
         return 1 + (slowness.slowdown - 1) * computing_share
     return slowness.slowdown
@@ -256,21 +226,13 @@ def _step_slowdown(slowness: Slowness, computing_share: float) -> float:
 def _largest_causes(
     machines: Mapping[int, Slowness], stalling: Mapping[int, Slowness], computing_share: float
 ) -> dict[int, Slowness]:
-    """Return by slow rank the cause that lengthens its steps most.
-
-    `machines` has the ranks that compute slowly, and `stalling` those that load or transfer slowly.
-    `computing_share` is the fraction of a healthy step that goes to forward and backward.
-    """
+    """Return by rank the cause that lengthens its steps most: slow computing, or stalls."""
     causes = [*machines.items(), *stalling.items()]
     return dict(sorted(causes, key=lambda entry: _step_slowdown(entry[1], computing_share)))
 
 
 def _waits_for_slow_steps(iteration: _Iteration, curable: Mapping[int, Slowness]) -> dict[int, float]:
-    """Return by slow rank the seconds by which its step has made an iteration longer.
-
-    `curable` has the slow ranks that a new pod could make fast. If several of them were late, the delay is
-    divided in proportion to their lateness.
-    """
+    """Divide what curable ranks have added to an iteration among them, in proportion to their lateness."""
     steps = iteration.awaited
     slow = curable.keys() & steps.keys()
     if not slow:
@@ -285,11 +247,7 @@ def _waits_for_slow_steps(iteration: _Iteration, curable: Mapping[int, Slowness]
 def _avoidable_waits(
     block: Sequence[_Iteration], curable: Mapping[int, Slowness], own_waits: Sequence[Mapping[int, float]]
 ) -> Iterator[dict[int, float]]:
-    """Yield for each iteration, by slow rank, the seconds that a free backup worker would have saved.
-
-    This is what the iteration would have saved with the slow ranks in `curable` as fast as a typical rank,
-    apart from `own_waits`, the waiting for their own steps.
-    """
+    """Yield for each iteration, by slow rank, what a free backup would have saved beyond `own_waits`."""
     healthy_seconds = [
         seconds
         for entry in block
@@ -308,7 +266,6 @@ def _avoidable_waits(
 
 
 def _cured_steps(steps: Steps, curable: Mapping[int, Slowness]) -> dict[int, float]:
-    """Return by rank the seconds that each step would have taken if the ranks in `curable` were not slow."""
     usual = Step(
         compute=0.0,
         data=lower_quartile(step.data or 0.0 for step in steps.values()),
@@ -318,10 +275,7 @@ def _cured_steps(steps: Steps, curable: Mapping[int, Slowness]) -> dict[int, flo
 
 
 def _seconds_while_hidden(block: Sequence[_Iteration], ranks: Collection[int]) -> defaultdict[int, float]:
-    """Return by rank the total seconds of the iterations in which a slow rank did less than its full work.
-
-    In those, its gradient was dropped, it left out a backward pass, or it had a smaller batch.
-    """
+    """Return by rank the total seconds of the iterations in which a slow rank did less than its full work."""
     hidden = defaultdict[int, float](float)
     for steps, seconds, _ in block:
         full_batch = max((step.batch_size for step in steps.values()), default=1.0)

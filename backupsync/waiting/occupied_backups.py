@@ -8,9 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 _MIN_WAIT_STEP_FRACTION: Final = 0.5
-"""The fraction of a step that a wait for healthy workers must exceed to be blamed on a slow worker, without
-which a backup worker would have hidden it. A shorter wait is the usual spread of step times, which the slow
-worker's replacement would have too."""
+"""A shorter wait is the usual spread of step times, which a slow worker's replacement would have too."""
 
 
 class Arrivals(NamedTuple):
@@ -26,12 +24,8 @@ def avoidable_waits(
 ) -> dict[int, float]:
     """Return by slow rank the seconds that an iteration lost because no backup worker was free.
 
-    A slow rank uses up a backup worker, so that the job waits for every pause of the healthy ranks.
-
-    Args:
-        arrivals: When the iteration's accepted gradients arrived, in seconds from its start.
-        cured_seconds: When each slow rank's gradient would have arrived if it were healthy.
-        counted_seconds: The wait for the slow ranks' own steps, which is left out.
+    `cured_seconds` says when each slow rank's gradient would have arrived if it were healthy.
+    `counted_seconds` is the wait for the slow ranks' own steps, which is left out.
     """
     # A delay that all accepted gradients had, such as a slow shard's, would have hit the slow ranks too.
     earliest_seconds = min(arrivals.seconds.values())
@@ -47,13 +41,9 @@ def avoidable_waits(
 
 
 def _shortest_duration(arrivals: Arrivals, arrival_seconds: Iterable[float]) -> float:
-    """Return the seconds that an iteration would take if its gradients arrived at `arrival_seconds`.
-
-    That is normally the N-th arrival time. With `adaptiveWait`, an iteration may wait for more than N
-    gradients. The result is then the least time per gradient for any count from N to the number accepted,
-    multiplied by the number accepted.
-    """
+    """Return the seconds that an iteration would take if its gradients arrived at `arrival_seconds`."""
     ordered = sorted(arrival_seconds)
     accepted = len(arrivals.seconds)
+    # With `adaptiveWait`, any count from N on may give the least time per gradient.
     counts = range(min(arrivals.required, accepted), accepted + 1)
     return accepted * min(ordered[count - 1] / count for count in counts)

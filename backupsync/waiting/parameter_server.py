@@ -32,73 +32,55 @@ from backupsync.waiting.totals import Finding, TimeBreakdown, waiting_for
 from backupsync.wire.messages import Reason
 
 _SECONDS_PER_WORKER: Final = 0.05
-"""The least time, per worker of the job, between two analyses of waiting that are written to the trace. In a
-faster job, some iterations are left out, so that the analysis does not slow it down."""
+"""The least time per worker between two analyses. A faster job skips iterations, to stay fast."""
 _SLOW_TRANSFERS: Final = 8
-"""How many of a worker's tensor transfers in a row must be slow before its own network link is blamed. Fewer
-may be queueing on the parameter server's link, which all workers share."""
+"""How many transfers in a row must be slow. Fewer may be queueing on the parameter server's link."""
 _SLOW_TRANSFER_FACTOR: Final = 2
-"""A worker's tensor transfer counts as slow if it takes more than this multiple of the workers' median. A
-smaller delay may only be queueing on the parameter server's link, which all workers share."""
+"""The multiple of the workers' median from which a transfer is slow. Less may be that queueing too."""
 _ENDS_PROCESS: Final = frozenset({"fenced", "released", "restart", "exhausted"})
-"""The events in the trace's `Membership` records after which a worker's process computes no more gradients,
-as when it was replaced or restarted."""
+"""The `Membership` events after which a worker's process computes no more gradients."""
 
 
 class GradientWaits:
     """Turns the trace lines of a parameter server job into `Waiting` lines, which say whom it waited for.
 
-    The aggregator's service creates it, and the event loop passes it every line in the trace's order. It
-    collects the gradients of each update, and gives them to a `WaitAnalyzer`. It only observes, and has no
-    effect on training.
+    The aggregator's event loop passes it every line in the trace's order. It has no effect on training.
     """
 
     def __init__(self, *, is_async: bool = False) -> None:
         self.aggregator_is_slow = False
-        """Whether the aggregator itself is slow. Late starts and slow transfers are then no worker's fault,
-        and count as communication."""
+        """Late starts and slow transfers are then no worker's fault, and count as communication."""
         self._is_async = is_async
         self._analyzer = WaitAnalyzer()
         self._accepted: list[Gradient] = []
         self._timed_late: list[Gradient] = []
         self._attempts: dict[int, int] = {}
-        """By rank, the generation of the worker whose step times are being analyzed, counted from 1. A
-        replacement has a higher one, and its predecessor's times are then discarded."""
+        """By rank, the attempt that is being analyzed. A successor discards its predecessor's times."""
         self._absent: set[int] = set()
-        """The ranks that are evaluating or disconnected."""
         self._absent_since_line: set[int] = set()
-        """The ranks that have been evaluating or disconnected ever since the last `Waiting` record was
-        produced. The next record does not blame them for any delay."""
+        """The ranks that have been absent ever since the last record. The next one does not blame them."""
         self._skipped_seconds = 0.0
-        """The total duration of the iterations that were left out of the analysis since the last `Waiting`
-        record."""
+        """The duration of the iterations that were left out of the analysis since the last record."""
         self._warm: set[int] = set()
         """The ranks that are past their first step, which includes one-off setup."""
         self._occupied: dict[int, Delay] = {}
-        """The ranks that were still busy with a gradient that was not accepted when the current iteration
-        began, and so started it late."""
+        """The ranks that began this iteration late, being busy with a gradient that was not accepted."""
         self._slow_transfers: Counter[int] = Counter()
         self._one_host = False
         self._update_seconds = 0.0
-        """The time spent in optimizer steps since the last `Waiting` record. It is subtracted from the time
-        that counts as communication."""
+        """The optimizer's time since the last record, which does not count as communication."""
         self._writing_seconds = 0.0
         """How long the aggregator has written checkpoints in the current iteration."""
         self._checkpoint_seconds = 0.0
-        """How long workers have waited for the aggregator to write checkpoints since the last `Waiting`
-        record."""
+        """How long workers have waited for checkpoints since the last record."""
         self._paused_until = 0.0
-        """Iterations that end before this timestamp of the trace, in seconds, are left out of the analysis of
-        waiting, so that it does not slow down a fast job."""
+        """Iterations that end before this time of the trace are left out of the analysis."""
         self._evaluation: Evaluation | None = None
-        """The evaluation that has ended in the current iteration, if any."""
         self._evaluation_seconds = 0.0
-        """How long training has paused for evaluations since the last `Waiting` record, including in
-        iterations that were not analyzed."""
+        """How long evaluations have paused training since the last record, analyzed or not."""
         self._missing_workers_seconds = 0.0
         self._alone: list[tuple[Step, float]] = []
-        """The steps in which the job had only one live worker, each with its iteration's seconds, since the
-        last `Waiting` record."""
+        """The steps of a lone worker since the last record, each with its iteration's seconds."""
 
     def evaluates(self, rank: int) -> None:
         """Note that a rank computes no gradient until it has evaluated the model."""
@@ -109,11 +91,7 @@ class GradientWaits:
         self._writing_seconds += seconds
 
     def take(self, line: Line) -> Waiting | None:
-        """Process the trace's next record, to find out which workers the job waits for.
-
-        Returns a `Waiting` record, the analysis of a block of iterations, if one is now complete, and else
-        None.
-        """
+        """Process the trace's next line, and return a `Waiting` line if that completes a block."""
         if self._is_async:
             return None
         if isinstance(line, Gradient | Evaluation):
@@ -213,11 +191,7 @@ class GradientWaits:
         return self.aggregator_is_slow or self._writing_seconds > 0
 
     def _late_start(self, steps: dict[int, Step]) -> Delay | None:
-        """Return by how much an update was delayed because the last worker started its step late.
-
-        That happens if it was still busy with a gradient that was not accepted. Returns None if it was not,
-        or if the aggregator itself was late.
-        """
+        """Return by how much an update was delayed because the last worker started its step late."""
         last = self._accepted[-1]
         if last.rank not in self._occupied or self._is_aggregator_late:
             return None
@@ -225,22 +199,13 @@ class GradientWaits:
         return structs.replace(self._occupied[last.rank], seconds=max(0.0, late_seconds))
 
     def _arrivals(self, update: Iteration) -> Arrivals | None:
-        """Return when an iteration's accepted gradients arrived, to judge how much waiting backups saved.
-
-        Returns None if the iteration had no backup worker, a worker was evaluating or disconnected, or the
-        aggregator itself was late.
-        """
+        """Return when the accepted gradients arrived, if the iteration shows what a backup has saved."""
         if update.live <= update.required or self._absent or self._is_aggregator_late:
             return None
         return Arrivals(update.required, {line.rank: line.arrival_seconds or 0.0 for line in self._accepted})
 
     def _attribute_transfer(self, rank: int, step: Step, usual_push: float) -> Step:
-        """Return a step with its transfer time reduced to the delay that the worker's own link causes.
-
-        That is the excess over `usual_push`, the workers' median transfer time in seconds. It is 0 unless
-        many of its transfers in a row were slow, which this call also counts. The rest of the time counts as
-        the job's communication.
-        """
+        """Keep only the part of a step's transfer that its own link causes, and count slow transfers."""
         if step.push > _SLOW_TRANSFER_FACTOR * usual_push:
             self._slow_transfers[rank] += 1
         else:
@@ -250,11 +215,7 @@ class GradientWaits:
         return step._replace(push=step.push - usual_push)
 
     def _flush_lone_steps(self, line: Waiting | None, at: float, iteration: int) -> Waiting | None:
-        """Add the time of the iterations with only one live worker to the `Waiting` record `line`; return it.
-
-        If there are any and `line` is None, a record is created with the timestamp `at` and `iteration`. Each
-        such iteration is added only once.
-        """
+        """Add the iterations with only one live worker to `line`, which is created if necessary."""
         if not self._alone:
             return line
         if line is None:
@@ -333,10 +294,7 @@ def _step(line: Gradient) -> Step:
 def _evaluation_pause_seconds(
     evaluation: Evaluation | None, update: Iteration, accepted: Sequence[Gradient]
 ) -> float:
-    """Return the seconds by which an evaluation that ended in this iteration has delayed its update.
-
-    `accepted` holds the trace records of the update's gradients, in the order of their arrival.
-    """
+    """Return the seconds by which an evaluation that ended in this iteration has delayed its update."""
     if evaluation is None or not accepted:
         return 0.0
     last = accepted[-1]
@@ -349,20 +307,14 @@ def _evaluation_pause_seconds(
 
 
 def _extra_work_seconds(steps: dict[int, Step]) -> float:
-    """Return the seconds that an iteration lost because workers also computed missing workers' examples.
-
-    That is how much sooner they would have finished computing with one mini-batch each.
-    """
+    """Return the seconds that an iteration lost because workers also computed missing workers' examples."""
     longest = max((step.compute for step in steps.values()), default=0.0)
     longest_single = max((step.compute / max(1.0, step.batch_size) for step in steps.values()), default=0.0)
     return longest - longest_single
 
 
 def _with_equal_shares(steps: dict[int, Step]) -> dict[int, Step]:
-    """Scale each worker's step times as if all had computed as many examples as the busiest one.
-
-    A worker that takes on more of the missing workers' examples must not look slow for it.
-    """
+    """Scale the steps to the largest share, so that doing a missing worker's work does not look slow."""
     largest = max(step.batch_size for step in steps.values())
     equal = {}
     for rank, step in steps.items():
@@ -379,18 +331,12 @@ def _with_equal_shares(steps: dict[int, Step]) -> dict[int, Step]:
 
 
 def _part_of(busy_seconds: float, reported: float | UnsetType | None) -> float:
-    """Return a duration that a worker reported, capped at the step time that the aggregator measured.
-
-    A missing or negative value gives 0.
-    """
+    """Return a duration that a worker reported, capped at the step time that the aggregator measured."""
     return min(reported, busy_seconds) if reported and reported > 0 else 0.0
 
 
 def with_nodes(breakdown: TimeBreakdown, nodes: Mapping[int, str]) -> TimeBreakdown:
-    """Return `breakdown` with the node names of the workers that its findings blame.
-
-    `nodes` is by rank. The operator knows them, but the parameter server does not.
-    """
+    """Return `breakdown` with the node names of the workers that its findings blame."""
 
     def located(finding: Finding) -> Finding:
         if not finding.ranks or not all(map(nodes.get, finding.ranks)):

@@ -21,53 +21,41 @@ from backupsync.waiting.steps import (
 )
 
 UNEXPLAINED: Final = ""
-"""The placeholder for the cause of a rank's delay when no measurement explains it. Reports call it
-`unknown`."""
+"""The cause of a delay that no measurement explains. Reports call it `unknown`."""
 ALLOCATOR_SHARE: Final = 0.3
-"""The largest fraction by which page faults from `malloc` are assumed to lengthen a healthy rank's compute
-time. Extra kernel time up to this does not make a rank count as slow."""
+"""The most that page faults from `malloc` are assumed to add to a healthy rank's compute time."""
 MIN_PAIRS: Final = 5
 """The fewest iterations in which a rank must have been compared with a peer before it can be found slow."""
 STANDS_OUT: Final = 4
-"""A rank is blamed for stalls or unexplained delays only if it has at least this multiple of a typical
-rank's. Random delays seldom divide so unevenly."""
+"""A rank is blamed from this multiple of a typical rank's stalls. Random delays are seldom so uneven."""
 _MIN_STALLS: Final = 8
-"""How many of a rank's compared steps must have stalled in data loading or transfer before it counts as slow.
-Fewer may be bad luck, unless all of its steps stalled and there are at least `MIN_PAIRS`."""
+"""Fewer stalled steps may be bad luck, unless all have stalled and there are at least `MIN_PAIRS`."""
 _SLOWER: Final = math.log(1.08)
-"""The logarithm of the factor by which a rank must be slower than a fast peer to count as slow. GPUs of one
-type differ by a few percent."""
+"""How much slower than a fast peer a rank must be. GPUs of one type differ by a few percent."""
 _DEVIATIONS: Final = 3.7
-"""By how many standard deviations a rank's count of slower steps must exceed chance to pass the sign test for
-slowness. It must be slower than its peer in 19 of 20 iterations, or 57 of 80."""
+"""The sign test's threshold. A rank must be slower than its peer in 19 of 20 iterations, or 57 of 80."""
 _COUNTED_GAP: Final = _SLOWER / 2
-"""The log ratio of a rank's compute time to its peer's above which the sign test counts a step as slower. At
-0, a machine that is only a few percent slower would pass the test, and noise could then lift its median above
-the threshold for a slow rank, `_SLOWER`."""
+"""The log ratio from which the sign test counts a step as slower. At 0, a machine that is a few percent
+slower would pass, and noise could then lift its median above `_SLOWER`.
+"""
 _STEADY: Final = 2
-"""A rank's slowdown counts as significant if it is nearly the same in every step: the smallest log ratio of
-its compute time to a peer's must exceed this multiple of the range of those ratios. This works with five
-steps, which are too few for the usual sign test."""
+"""A slowdown is also significant if its smallest log ratio exceeds this multiple of their range. That works
+with five steps, which are too few for the sign test.
+"""
 _MIN_SIZE_VARIANCE: Final = 0.1
-"""How much the input sizes must vary for compute time to be fitted against them, as the sum of squared
-deviations of their logarithms. With less, the fitted slope is mostly noise."""
+"""The least sum of squared deviations of the log sizes. With less, the fitted slope is mostly noise."""
 _BOTTLENECK_SHARE: Final = 0.5
-"""The fraction of a slow machine's delay that CPU contention or throttling must explain to be named as the
-cause."""
+"""The fraction of a delay that CPU contention or throttling must explain to be named as the cause."""
 _MIN_PHASE_SHARE: Final = 0.2
-"""The fraction of the compute time that forward, or backward, must take for a slow rank to be checked for
-being slow in that phase too. A shorter phase may be all overhead."""
+"""The share of compute time from which forward or backward is checked. A shorter one may be overhead."""
 _MIN_PHASE_EXPONENT: Final = 0.25
-"""A rank's slowdown is blamed on its machine only if forward and backward are each slower by at least the
-slowdown to this power: 1.19 times if it is twice as slow. A phase need not show all of it, because a part may
-be bound by something else, such as launching kernels."""
+"""A machine is blamed only if both passes show at least the slowdown to this power: 1.19 for 2. A part of
+either may be bound by something else, such as launching kernels.
+"""
 _COMPILING_SHARE: Final = 0.5
-"""A rank's slowdown may be put down to `torch.compile` only if the rank compiles more than its peer in over
-this fraction of its steps. A slowdown is a median, which fewer steps cannot move."""
+"""The share of steps in which a rank must compile more than its peer. Fewer cannot move a median."""
 _RECENT_SHARE: Final = 0.5
-"""A rank counts as still stalling in data loading or transfer only if its latest stall lies within this last
-fraction of the compared iterations. Stalls that ended earlier, such as those of a cold cache, need no
-remedy."""
+"""A rank must have stalled in this last part. Earlier stalls, as of a cold cache, need no remedy."""
 
 
 class Slowness(NamedTuple):
@@ -78,10 +66,7 @@ class Slowness(NamedTuple):
 
 
 def size_exponent(iterations: Sequence[Steps]) -> float:
-    """Return the power of its input's size with which a step's compute time grows, between 0 and 2.
-
-    It is fitted within each rank. If the sizes hardly vary, the result is 2, as for attention.
-    """
+    """Fit the exponent within each rank, between 0 and 2. If the sizes hardly vary, it is 2."""
     points = defaultdict[int, list[tuple[float, float]]](list)
     for steps in iterations:
         for rank, step in steps.items():
@@ -104,11 +89,9 @@ def size_exponent(iterations: Sequence[Steps]) -> float:
 def slow_ranks(
     iterations: Sequence[Steps], exponent: float, previously_slow: Collection[int] = ()
 ) -> dict[int, Slowness]:
-    """Return the ranks that compute persistently slower than a fast peer, with the cause and the factor.
+    """Return the ranks that compute persistently slower than a fast peer, iteration by iteration.
 
-    `iterations` has each iteration's step times by rank. They are compared iteration by iteration, assuming
-    that compute time grows with input size to the power `exponent`. The ranks in `previously_slow` need not
-    pass the test for statistical significance again.
+    The ranks in `previously_slow` need not pass the test for significance again.
     """
     by_rank = defaultdict[int, dict[int, Step]](dict)
     for number, steps in enumerate(iterations):
@@ -131,22 +114,14 @@ def slow_ranks(
 
 
 def _has_extra_thread(pairs: Sequence[tuple[Step, Step]]) -> bool:
-    """Whether a rank mostly has a busy thread that its peer lacks, which takes the GIL or its CPUs.
-
-    `pairs` has the rank's and a fast peer's step of each iteration.
-    """
+    """Whether a rank mostly has a busy thread that its peer lacks, which takes the GIL or its CPUs."""
     own_threads = typical_threads(own.threads for own, _ in pairs)
     peer_threads = typical_threads(peer.threads for _, peer in pairs)
     return count_extra_threads(own_threads, peer_threads) > 0
 
 
 def _may_do_more_work(pairs: Sequence[tuple[Step, Step]], slowdown: float) -> bool:
-    """Whether a rank may be slow because of code that only it runs, such as a logger's hook.
-
-    `pairs` has the rank's and a fast peer's step of each iteration, and `slowdown` is the factor by which the
-    rank is slower. A slow machine, by contrast, runs the same model as its peer, and is slower in both
-    forward and backward.
-    """
+    """Whether code that only this rank runs may be the cause. A slow machine slows both passes."""
     own, peer = pairs[-1]
     if own.hooks > peer.hooks or own.modules > peer.modules:
         return True
@@ -169,10 +144,7 @@ def _may_do_more_work(pairs: Sequence[tuple[Step, Step]], slowdown: float) -> bo
 
 
 def _without_extra_kernel_time(pairs: Sequence[tuple[Step, Step]]) -> Sequence[tuple[Step, Step]]:
-    """Return pairs of (rank's step, peer's step) with the rank's extra kernel time taken out.
-
-    On equal machines, malloc may release its memory after every step in one rank, and keep it in another.
-    """
+    """Remove a rank's extra kernel time, since malloc may release memory in one rank and not in another."""
     extra = fmean([own.system - peer.system for own, peer in pairs])
     if extra <= 0:
         return pairs
@@ -183,11 +155,7 @@ def _without_extra_kernel_time(pairs: Sequence[tuple[Step, Step]]) -> Sequence[t
 
 
 def _slowdown(pairs: Sequence[tuple[Step, Step]], exponent: float, *, was_slow: bool) -> float:
-    """Return the factor by which a rank computes more slowly than a peer on equal inputs; 1 if in doubt.
-
-    `pairs` has the rank's and the peer's step of each iteration. Compute time is assumed to grow with input
-    size to the power `exponent`. A rank that `was_slow` needs less evidence.
-    """
+    """Return a rank's slowdown on equal inputs; 1 if in doubt. One that `was_slow` needs less evidence."""
     min_pairs = 1 if was_slow else MIN_PAIRS
     if len(pairs) < min_pairs:
         return 1.0
@@ -214,11 +182,7 @@ def _slowdown(pairs: Sequence[tuple[Step, Step]], exponent: float, *, was_slow: 
 
 
 def _bottleneck(pairs: Sequence[tuple[Step, Step]]) -> str:
-    """Return the cause of a slow machine's delay, from pairs of its steps and a fast peer's.
-
-    It is `contention` or `throttling` if that lack of CPU time explains most of the delay, and else
-    `compute`.
-    """
+    """Return `contention` or `throttling` if that explains most of a delay, and else `compute`."""
     candidates = {
         "compute": _BOTTLENECK_SHARE * sum(own.compute - peer.compute for own, peer in pairs),
         "contention": sum(own.contention - peer.contention for own, peer in pairs),
@@ -231,20 +195,15 @@ class _Stalls(NamedTuple):
     """Counts the steps in which one rank took clearly longer than others to load data, or to send tensors."""
 
     steps: int = 0
-    """How many of the rank's steps were examined, whether or not they stalled."""
     stalled: int = 0
     share: float = 0.0
     """The sum of the rank's delays in loading or sending, each as a fraction of a healthy step's time."""
     last: int = -1
-    """The index of the latest iteration in which the rank stalled in loading or sending; -1 if it never
-    did."""
+    """The index of the latest iteration with a stall; -1 for none."""
 
 
 def stalling_ranks(iterations: Sequence[Steps]) -> dict[int, Slowness]:
-    """Return the ranks that their data loader or network link keeps delaying, with the cause and factor.
-
-    Stalls that all ranks have are blamed on none of them.
-    """
+    """Return the ranks that their data loader or network link keeps delaying, with the cause and factor."""
     stalling: dict[int, Slowness] = {}
     for cause in ("data", "push"):
         by_rank = _stalls(iterations, cause)
@@ -265,10 +224,7 @@ def stalling_ranks(iterations: Sequence[Steps]) -> dict[int, Slowness]:
 
 
 def _stalls(iterations: Sequence[Steps], cause: str) -> dict[int, _Stalls]:
-    """Count by rank the steps that stalled in data loading (`cause` is `data`) or transfer (`push`).
-
-    The result is empty if that phase takes no measurable time on any rank.
-    """
+    """Count by rank the steps that stalled in `data` or `push`; empty if that takes no measurable time."""
     parts = map(attrgetter(cause), chain.from_iterable(steps.values() for steps in iterations))
     if max(filter(None, parts), default=0.0) <= NOISE_SECONDS:
         return {}

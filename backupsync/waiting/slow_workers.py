@@ -13,16 +13,15 @@ from backupsync.trace import Loss
 
 CONFIRMING_BLOCKS: Final = 3
 CONFIRMING_SECONDS: Final = 60.0
-"""How long a worker must have been slow, over at least `CONFIRMING_BLOCKS` blocks of iterations, to be
-reported as slow. A shared CPU is often slower for a moment."""
+"""How long a worker must have been slow to be reported. A shared CPU is often slower for a moment."""
 LASTING_SECONDS: Final = 240.0
-"""How long a worker must have been slow before the time that it has cost can get it replaced, however much
-that is. Most bursts of a noisy neighbour are shorter. A slowdown of this length also counts as confirmed,
-however few iterations it spans."""
+"""How long a worker must have been slow to be replaced, whatever it has cost. Most bursts of a noisy
+neighbour are shorter. This also confirms a slowdown, however few iterations it spans.
+"""
 DRAIN_RATE: Final = 0.5
-"""How many seconds are taken off a worker's accumulated slow time for each second in which it is fast again.
-The time that it has cost the job shrinks in proportion. A recurring slowdown thus adds up if it fills more
-than a third of the time, and the occasional bursts of any machine do not."""
+"""The slow seconds that each fast second takes off. A recurring slowdown thus adds up if it fills more than a
+third of the time, and the occasional bursts of any machine do not.
+"""
 
 
 class SlowWorker(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -50,24 +49,17 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
     """Tracks which workers are slow now, and how much time slow workers have cost the job."""
 
     blocks: int = 0
-    """How many blocks (of up to 20 iterations) have been analyzed for slow workers."""
+    """How many blocks have been analyzed."""
     waiting_seconds: float = 0.0
     hidden_seconds: float = 0.0
     workers: dict[int, SlowWorker] = {}
     draining: dict[int, SlowWorker] = {}
-    """By rank, the slow time and lost time that remain on record for workers that are fast again. Both shrink
-    to zero over time, but count again if the worker slows down before then."""
+    """What remains on record for workers that are fast again. It counts again if they slow down."""
     first_blocks: dict[int, int] = {}
-    """By rank of a slow or recently slow worker, in how many of the analyzed blocks (of up to 20 iterations)
-    it does not count as slow, such as those before it became slow. The field `blocks` minus this is the
-    number in which it was slow."""
+    """By rank, the number of blocks in which it does not count as slow. In the rest, it does."""
 
     def take(self, losses: Iterable[Loss], seconds: float, scale: float = 1.0) -> None:
-        """Add what each slow worker has cost in one block of iterations, which lasted `seconds`.
-
-        A worker that is not in `losses` was fast, so its accumulated times shrink. `scale` extrapolates the
-        times to the iterations that were not analyzed.
-        """
+        """Add one block of `seconds`. `scale` extrapolates it to the iterations that were not analyzed."""
         workers = {}
         first_blocks = {}
         known = self.draining | self.workers
@@ -115,11 +107,7 @@ def _is_confirmed(blocks: int, seconds: float) -> bool:
 
 
 def _drained(workers: Iterable[SlowWorker], fast_seconds: float) -> dict[int, SlowWorker]:
-    """Return formerly slow `workers` by rank, after they have run at normal speed for `fast_seconds`.
-
-    Each one's accumulated slow time shrinks by `DRAIN_RATE` times that, and the time that it has cost the job
-    shrinks in proportion. A worker with no slow time left is omitted.
-    """
+    """Drain the workers' slow time and, in proportion, their lost time. Those with none left are omitted."""
     remaining = {}
     for worker in workers:
         seconds = worker.seconds - DRAIN_RATE * fast_seconds

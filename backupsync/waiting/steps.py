@@ -11,12 +11,9 @@ from backupsync.trace import Excess
 NOISE_SECONDS: Final = 0.002
 """A difference between two ranks' times that is smaller than this is treated as measurement noise."""
 SLICE_SECONDS: Final = 0.02
-"""The shortest time from which conclusions about a phase of a step are drawn, such as that a rank does extra
-work between its passes. A shorter delay may be due to the OS scheduler, or to another thread that has the
-GIL."""
+"""A shorter delay in a phase may be due to the OS scheduler, or to another thread that has the GIL."""
 MAX_SIZE_EXPONENT: Final = 2.0
-"""The highest exponent with which compute time is assumed to grow with the input's size. Attention is
-quadratic."""
+"""The highest power of the input's size with which compute time may grow. Attention is quadratic."""
 
 
 class Step(NamedTuple):
@@ -26,18 +23,15 @@ class Step(NamedTuple):
     """
 
     compute: float
-    """The seconds in forward and backward. If a slow DDP rank left out its backward pass, an estimate for
-    that pass is included."""
+    """Forward and backward, including an estimate for a backward pass that was skipped."""
     data: float | None = None
-    """The seconds spent loading data; None if they cannot be measured, and are therefore included in
-    `other`."""
+    """None if loading cannot be measured, and is therefore included in `other`."""
     gc: float = 0.0
     other: float = 0.0
     push: float = 0.0
     """The time for exchanging tensors with a parameter server."""
     skipped: float = 0.0
-    """The seconds of the step for which nobody waited, as when a slow DDP rank left out its backward pass, or
-    the gradient was dropped."""
+    """The part of the step for which nobody waited, such as a skipped pass or a dropped gradient."""
     size: float = 0.0
     """The size of the step's input data, in any unit that is the same for all ranks; 0 if unknown."""
     contention: float = 0.0
@@ -47,8 +41,7 @@ class Step(NamedTuple):
     system: float = 0.0
     """The worker's CPU seconds in the kernel during the step, if it computes on the CPU."""
     line: str = ""
-    """The script's line at which the rank spent most of `other`, its time outside computing, loading, garbage
-    collection and transfers; empty if unknown."""
+    """The script's line at which the rank spent most of `other`; empty if unknown."""
     batch_size: float = 1.0
     """The step's batch size in any unit, if slower ranks get smaller batches; 1 otherwise."""
     forward_share: float | None = None
@@ -69,25 +62,16 @@ class Step(NamedTuple):
 
     @property
     def busy(self) -> float:
-        """The seconds from the start of the step until the rank was ready for the others.
-
-        Work for which nobody waited, such as a backward pass that was left out, is not included.
-        """
+        """The seconds from the start of the step until the rank was ready for the others."""
         return self.compute + (self.data or 0.0) + self.gc + self.other + self.push - self.skipped
 
     @property
     def whole(self) -> float:
-        """The step's full time in seconds, including work for which no other rank waited.
-
-        Examples are a dropped gradient, and the estimate for a backward pass that a slow DDP rank left out.
-        """
+        """The step's full time in seconds, including work for which no other rank waited."""
         return self.busy + self.skipped
 
     def part(self, cause: str) -> float:
-        """Return the step's seconds in the phase that is the suspected `cause` of a rank's slowness.
-
-        "push" selects the tensor exchange with a parameter server, and any other value the data loading.
-        """
+        """Return the seconds of transfer if `cause` is "push", and else those of data loading."""
         if cause == "push":
             return self.push
         return self.data or 0.0
@@ -107,10 +91,7 @@ Steps = Mapping[int, Step]
 
 
 def with_equal_batches(steps: Steps) -> Steps:
-    """Scale each rank's step to the mean batch size, so that ranks are compared by time per example.
-
-    Only the compute time, the input's size and the CPU times are scaled, not phases such as data loading.
-    """
+    """Scale each rank's step to the mean batch size, so that ranks are compared by time per example."""
     if len({step.batch_size for step in steps.values()}) == 1:
         return steps
     mean = fmean(step.batch_size for step in steps.values())
@@ -133,10 +114,7 @@ def ranks_in(iterations: Iterable[Steps]) -> set[int]:
 
 
 def lower_quartile_index(count: int) -> int:
-    """Return the index of the lower quartile among `count` ranks that are sorted by their times.
-
-    Unlike the median, that is a healthy rank even if up to three quarters of the ranks are slow.
-    """
+    """Return the index of the lower quartile, a healthy rank even if three quarters of them are slow."""
     return (count - 1) // 4
 
 

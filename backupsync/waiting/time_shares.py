@@ -16,24 +16,21 @@ PARTS: Final = {
     "restarts": "restarting",
     "repeated_work": "repeating lost iterations",
 }
-"""The categories into which a job's time is divided. Each one's label in the metrics maps to its words in a
-legend."""
+"""The categories of a job's time, from each one's label in the metrics to its words in a legend."""
 PART_DESCRIPTIONS: Final = PARTS | {
     "other_waiting": f"{PARTS['other_waiting']} (late but not persistently slow)",
     "restarts": f"{PARTS['restarts']} or waiting for nodes",
 }
-"""The words for each category of a job's time as used in sentences, where there is more room than in a
-legend."""
+"""The same for sentences, which have more room."""
 
 
 def time_shares(
     measured: Mapping[str, float], restart_ratio: float, repeated_ratio: float = 0.0
 ) -> dict[str, float]:
-    """Return the fraction of a job's total time for each category in `PARTS`. They add up to 1.
+    """Return the fraction of a job's time for each of `PARTS`. They add up to 1.
 
-    `restart_ratio` and `repeated_ratio` are the fractions lost to restarts and to repeated iterations.
-    `measured` has the other overheads, as fractions of the time that was not lost so. What remains is
-    computing.
+    `measured` has the overheads as fractions of the time that was lost neither to restarts nor to repeated
+    iterations. What remains is computing.
     """
     kept_ratio = 1 - restart_ratio - repeated_ratio
     measured_ratio = sum(measured.values())
@@ -46,11 +43,7 @@ def time_shares(
 
 
 def describe_shares(shares: Mapping[str, float], *, is_analyzed: bool = True) -> str:
-    """Return one line that says where a job's time went, leaving out categories that round to 0 %.
-
-    `shares` has the fraction of the time for each category in `PARTS`. If the overheads were not measured
-    (`is_analyzed` is False), "computing" includes them, and is called "training".
-    """
+    """Say in one line where the time went. Unless it `is_analyzed`, computing is called "training"."""
     labels = PART_DESCRIPTIONS if is_analyzed else {**PART_DESCRIPTIONS, "computing": "training"}
     percentages = {part: round(100 * share) for part, share in shares.items()}
     rounding_error = 100 - sum(percentages.values())

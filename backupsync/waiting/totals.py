@@ -13,55 +13,39 @@ from backupsync.waiting.slow_workers import SlowWorker, SlowWorkers
 from backupsync.waiting.time_shares import describe_shares, time_shares
 
 MIN_SHARE: Final = 0.02
-"""The fraction of the training time that a cause of waiting must take to be reported. A rank that has kept
-the job waiting throughout the latest iterations is reported even below it."""
+"""The share of the time from which a cause is reported. An ongoing one is reported even below it."""
 MIN_UNEXPLAINED: Final = 0.1
 """The share of the training time that unexplained waiting must take to be reported. Every job has some."""
 _MIN_UNEXPLAINED_SECONDS: Final = 2.0
-"""The least unexplained waiting for which a rank is named, because any process may be held up for a
-moment."""
+"""The least unexplained waiting that names a rank, because any process may be held up for a moment."""
 _MIN_LOADER_START: Final = 0.1
-"""The fraction of the training time that starting the data loaders must take to be reported. Every job with
-several epochs has some of it."""
+"""The share from which the start of loaders is reported. Every job with several epochs has some."""
 _MIN_COMMON_GC: Final = 0.05
-"""The fraction of the training time that garbage collection in all ranks at once must take to be reported.
-Every Python program has some."""
+"""The share from which garbage collection in all ranks is reported. Every Python program has some."""
 _MIN_HIDDEN_SHARE: Final = 0.01
-"""The fraction of a job's capacity that a slow worker must cost without any waiting, as when its gradients
-are dropped, for the report to mention that. Less is mentioned only if it exceeds the waiting."""
+"""The share of capacity from which hidden losses are mentioned, unless they exceed the waiting."""
 _MIN_SECONDS: Final = 0.2
-"""The least total time that a cause of waiting must take to be reported, however large its fraction of a very
-short run is."""
+"""The least time for which a cause is reported, however large its share of a very short run is."""
 _MIN_OF_WORST: Final = 0.2
-"""A report on a cause of waiting names each rank that has cost at least this fraction of what the worst rank
-has."""
+"""A finding names each rank that has cost at least this fraction of what the worst rank has."""
 _LASTING: Final = 3
-"""A rank is named in the report if it has caused notable waiting (`_ONGOING_SHARE`) in this many of the
-latest blocks of iterations in a row, however small its part of the whole run. A new problem would otherwise
-take long to show. A machine is also called slow only after this many slow blocks, because a shared CPU is
-often slower for a moment."""
+"""The blocks in a row after which a rank is named, however small its part of the run, so that a new problem
+shows soon. Fewer do not make a machine slow, because a shared CPU is often slower for a moment.
+"""
 _LASTING_SHARE: Final = 0.5
-"""A machine is reported as slow if it was slow in this fraction of the trace's `Waiting` records, each of
-which covers a block of iterations. This matters only in a run with very few records; otherwise, three
-(`_LASTING`) suffice."""
+"""In a run with very few blocks, a machine is reported as slow if it was so in this fraction of them."""
 _DOMINANT_SHARE: Final = 0.5
-"""The fraction of a delay above which one rank or phase is reported as its source, because it outweighs all
-others."""
+"""The fraction of a delay from which one rank or phase outweighs all others."""
 _ONGOING_SHARE: Final = 2 * MIN_SHARE
-"""The fraction of the time that a rank must make the job wait, in each of the trace's latest `Waiting`
-records, to be reported as an ongoing problem. These cover few iterations and are noisier than a whole run, so
-they must show more."""
+"""The share of a block that shows an ongoing problem. A block is noisier than a run, so it must show more."""
 _MIN_OF_EXCESS: Final = 0.25
-"""The fraction of a rank's unexplained delay that a phase, such as forward, must account for to be mentioned
-in the report."""
+"""The fraction of an unexplained delay from which a phase, such as forward, is mentioned."""
 _MAX_NAMED: Final = 16
-"""The most ranks, nodes or slow workers that a report on waiting lists, which is what a job's status
-allows."""
+"""The most ranks, nodes or slow workers that a job's status allows in a list."""
 _LISTED_RANGES: Final = 8
 _LISTED_NODES: Final = 4
 _MAX_NODE_NAME: Final = 100
-"""The length at which a node's name is cut off in a message about waiting, so that there is room for the
-cause."""
+"""Where a node's name is cut off in a message, so that there is room for the cause."""
 _MAX_MESSAGE: Final = 1024
 """The maximum length of a message about a cause of waiting, which is what a job's status allows."""
 
@@ -119,10 +103,7 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
     It is their lost time divided by the number of ranks."""
 
     def shares(self, restart_ratio: float = 0.0, repeated_ratio: float = 0.0) -> dict[str, float]:
-        """Return the fraction of the job's total time for each category, such as computing or restarts.
-
-        The arguments are the fractions that the job has lost to restarts and to repeated iterations.
-        """
+        """Return each category's fraction of the job's total time, given those of restarts and repeats."""
         slow_causes = SLOW_MACHINE | {worker.cause for worker in self.slow_workers}
         slow_ratio = sum(
             finding.ratio for finding in self.findings if finding.ranks and finding.cause in slow_causes
@@ -140,10 +121,7 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
         return time_shares(measured, restart_ratio, repeated_ratio)
 
     def scaled_findings(self, restart_ratio: float, repeated_ratio: float = 0.0) -> list[Finding]:
-        """Return the causes of waiting, rescaled to fractions of the job's total time.
-
-        Unlike the analyzed training time, that total includes restarts and repeated iterations.
-        """
+        """Rescale the findings to the job's total time, which includes restarts and repeated iterations."""
         scale = 1 - restart_ratio - repeated_ratio
         return [
             structs.replace(finding, ratio=scale * finding.ratio, hidden_ratio=scale * finding.hidden_ratio)
@@ -153,11 +131,7 @@ class TimeBreakdown(Struct, frozen=True, kw_only=True, rename="camel"):
     def lines(
         self, restart_ratio: float = 0.0, repeated_ratio: float = 0.0, omit: Collection[Finding] = ()
     ) -> list[str]:
-        """Return lines for a terminal: where the job's time went, and then each cause of waiting.
-
-        The ratios are the fractions of its total time that the job has lost to restarts and to repeated
-        iterations. The findings in `omit` count in the first line, but are not listed.
-        """
+        """Return lines for a terminal: the job's time, and then each finding that is not in `omit`."""
         lines = [describe_shares(self.shares(restart_ratio, repeated_ratio))]
         listed = structs.replace(self, findings=tuple(f for f in self.findings if f not in omit))
         for finding in listed.scaled_findings(restart_ratio, repeated_ratio):
@@ -178,13 +152,12 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
     delays: dict[str, Delay] = {}
     """The summed delays, one for each cause, rank and node."""
     streaks: dict[str, int] = {}
-    """For each cause, rank and node, in how many of the latest `Waiting` trace records in a row it has made
-    the job wait for at least 4% of the time (`_ONGOING_SHARE`). It is set to `_LASTING` at once if the rank
-    has lost work without making the job wait, while any worker is confirmed to be slow."""
+    """For each cause, rank and node, the latest blocks in a row with `_ONGOING_SHARE` of waiting. Hidden
+    losses set it to `_LASTING` at once, while any worker is confirmed to be slow.
+    """
     lines: int = 0
     slow_lines: dict[str, int] = {}
-    """For each cause, rank and node, how many `Waiting` trace records have blamed a slow machine or measured
-    a slowdown."""
+    """For each cause, rank and node, the blocks that have blamed a machine or measured a slowdown."""
     loader_start_seconds: float = 0.0
     worker_start_seconds: float = 0.0
     gc_seconds: float = 0.0
@@ -227,10 +200,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
             self.delays[key] = merged(self.delays.get(key), delay)
 
     def breakdown(self, noun: str = "rank") -> TimeBreakdown | None:
-        """Return where the run's time has gone, with the causes of waiting that are worth reporting.
-
-        Returns None if nothing has been analyzed. `noun` is the word for a rank in the messages.
-        """
+        """Return where the time has gone, if any was analyzed. `noun` is the messages' word for a rank."""
         if self.seconds <= 0:
             return None
         findings = self._with_common_gc([*self._findings(noun), *self._loader_start()])
@@ -266,12 +236,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
                 yield _finding(cause, ratio, hidden_ratio, named, noun)
 
     def _supported_delays(self) -> Iterator[Delay]:
-        """Yield the run's summed delays, blaming only the causes and ranks that have enough evidence.
-
-        A machine that was slow only briefly gets the cause `unknown`. Such a delay names its rank only if it
-        totals at least 2 seconds, and is a large part of the training time or of the unexplained waiting, or
-        is still going on.
-        """
+        """Yield the summed delays, with only the causes and ranks that have enough evidence."""
         doubtful: dict[str, Delay] = {}
         unexplained_seconds = 0.0
         for delay in self.delays.values():
@@ -300,11 +265,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
         return self.streaks.get(_key(delay), 0) >= _LASTING
 
     def _with_common_gc(self, findings: list[Finding]) -> list[Finding]:
-        """Add a finding for garbage collection in all ranks at once, if that takes enough time to report.
-
-        Other findings on garbage collection then lose their advice to collect in the same step, which would
-        not help.
-        """
+        """Add a finding for garbage collection in all ranks at once, if that takes enough time to report."""
         if self.gc_seconds < max(_MIN_COMMON_GC * self.seconds, _MIN_SECONDS):
             return findings
         common = Finding(
@@ -313,6 +274,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
             message="garbage collection in all ranks at once",
             remedy=FREEZE_OBJECTS,
         )
+        # The advice to collect in the same step would not help.
         others = (
             structs.replace(finding, remedy="") if finding.cause == "gc" else finding for finding in findings
         )
@@ -329,11 +291,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
 
 
 def hidden_note(finding: Finding) -> str:
-    """Return a sentence on the work that slow ranks have lost without making the job wait.
-
-    This happens when their gradients are dropped, or they skip passes or get smaller batches. The result is
-    empty if the amount is negligible.
-    """
+    """Return a sentence on the work that slow ranks have lost without waiting; empty if it is negligible."""
     if finding.hidden_ratio < _MIN_HIDDEN_SHARE and finding.hidden_ratio <= finding.ratio:
         return ""
     return (
@@ -356,27 +314,17 @@ def _rounded(worker: SlowWorker) -> SlowWorker:
 
 
 def finding_percent(ratio: float) -> str:
-    """Format a fraction of the time as a whole percentage, or as `<1%` if it is below 0.01.
-
-    That includes 0, which may be a small value that was rounded down.
-    """
+    """Format a fraction of the time as a whole percentage, or as `<1%` if it is below 0.01."""
     return f"{ratio:.0%}" if ratio >= 0.01 else "<1%"
 
 
 def _is_unexplained(delay: Delay) -> bool:
-    """Whether a delay is a rank's lateness for no known reason.
-
-    Not every delay with the cause `unknown` is: one without `excess`, the comparison with the faster ranks,
-    names no rank, or is time between two steps that may be data loading.
-    """
+    """Whether a rank is late for no known reason. Without `excess`, the time may be data loading."""
     return delay.cause == "unknown" and delay.excess is not UNSET
 
 
 def _key(delay: Delay) -> str:
-    """Return the key under which delays of one cause, rank and node are combined for the report.
-
-    The causes that mean a slow machine (compute, contention and throttling) share one key.
-    """
+    """Return the key that combines delays of one cause, rank and node. Slow machines share one cause."""
     cause = "compute" if delay.cause in SLOW_MACHINE else delay.cause
     return _key_with_cause(delay, cause)
 
@@ -387,10 +335,7 @@ def _key_with_cause(delay: Delay, cause: str) -> str:
 
 
 def _kind(delay: Delay) -> tuple[str, bool, bool]:
-    """Return the key by which delays are grouped into one finding of the report.
-
-    It is the cause, whether the delay names no rank, and whether it is unexplained.
-    """
+    """Return the key by which delays are grouped into one finding."""
     return delay.cause, delay.rank is None, _is_unexplained(delay)
 
 
@@ -455,22 +400,12 @@ def _finding(cause: str, ratio: float, hidden_ratio: float, named: list[Delay], 
 
 
 def _loader_start_remedy(loader_start_seconds: float, worker_start_seconds: float) -> str:
-    """Return the advice to use persistent workers for a DataLoader that is slow to start, or an empty string.
-
-    It is given only if starting the loader's processes (`worker_start_seconds`) takes most of the time until
-    the first batch (`loader_start_seconds`). Persistent workers do not speed up a sampler, or a first batch
-    that is slow to read.
-    """
+    """Advise persistent workers if starting them takes most of the time until the first batch."""
     return PERSISTENT_WORKERS if worker_start_seconds > _DOMINANT_SHARE * loader_start_seconds else ""
 
 
 def _facts(delay: Delay, excess: Excess, noun: str) -> str:
-    """Return the clauses to append to a message about a rank that is late for an unknown reason.
-
-    They say in which phases it lost its time, and whether it has more compilations, hooks, modules or busy
-    threads than a healthy rank. `excess` has these differences, and `noun` is the word for a rank. The result
-    is empty if no phase took longer.
-    """
+    """Say in which phases a rank lost its unexplained time, and in what else it differs from the others."""
     phases = {"in forward": excess.forward_seconds, "in backward": excess.backward_seconds}
     if not any(phases.values()):
         phases = {"in forward and backward": excess.compute_seconds}
@@ -510,10 +445,7 @@ def waiting_for(ranks: Sequence[int], nodes: Sequence[str] = (), noun: str = "ra
 
 
 def name_ranks(ranks: Sequence[int], nodes: Sequence[str] = (), noun: str = "rank") -> str:
-    """Name sorted ranks, as in `rank 3 on node a` and `ranks 0-2, 5 on nodes a, b`.
-
-    `noun` replaces the word "rank". Long lists end in "and others".
-    """
+    """Name sorted ranks, as in `rank 3 on node a` and `ranks 0-2, 5 on nodes a, b`."""
     runs: list[list[int]] = []
     for rank in ranks:
         if runs and rank == runs[-1][-1] + 1:
