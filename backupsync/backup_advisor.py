@@ -21,29 +21,23 @@ from backupsync.spec import TrainingSpec
 from backupsync.waiting.balancing_advice import Estimate
 
 MIN_SPEEDUP: Final = 1.05
-"""The smallest predicted speedup, as a factor, for which a change of settings is recommended, such as another
-split of the machines into N workers and b backup workers."""
+"""The smallest predicted speedup for which a change of settings is recommended."""
 _EQUAL_SPEED_RATIO: Final = 0.99
-"""Splits of the machines into N workers and b backup workers count as equally fast if they reach this
-fraction of the highest predicted speed."""
+"""Splits count as equally fast if they reach this fraction of the highest predicted speed."""
 _SIMULATED_ITERATIONS: Final = 2000
-"""The number of training iterations that are simulated to predict the mean iteration time. It is lowered if
-iterations times machines would exceed `_MAX_SIMULATED_STEPS`, but not below `_MIN_SIMULATED_ITERATIONS`."""
+"""The iterations that are simulated for a mean, as far as `_MAX_SIMULATED_STEPS` allows."""
 _MAX_SIMULATED_STEPS: Final = 200_000
 _MIN_SIMULATED_ITERATIONS: Final = 50
 """The fewest iterations over which a simulated mean is taken, even with thousands of machines."""
 _SIMULATED_SPLITS: Final = 24
-"""For at most this many values of N (gradients per update), the advisor simulates the delay that arises when
-late workers start their next mini-batch late. For other values of N, it interpolates."""
+"""For how many values of N the delay of late starts is simulated. The others are interpolated."""
 _MIN_SECONDS: Final = 1e-9
 """The lower bound of a predicted iteration time, which keeps the predicted speeds finite."""
 
 LOCAL_COST: Final = 1.9
-"""How many times as many optimizer steps are needed to reach the same loss if workers synchronize every 16
-local steps instead of every step. Measured on a small language model."""
+"""How many times as many steps 16 local steps need for the same loss. Measured on a small language model."""
 _LOCAL_COST_DOUBLINGS: Final = 4
-"""The number of doublings from 1 to 16 local steps per synchronization. The extra training steps that
-`LOCAL_COST` stands for are spread evenly over them."""
+"""The doublings from 1 to 16 local steps, over which `LOCAL_COST` is spread evenly."""
 _LOCAL_STEPS: Final = (1, 8, 16, 32, 64)
 """The numbers of local steps per synchronization that may be recommended, besides the job's own."""
 
@@ -57,8 +51,7 @@ class Split(Struct, frozen=True, kw_only=True, rename="camel"):
     backup_workers: int
     iteration_seconds: float
     progress: float
-    """Training progress per second. One unit is the progress of an update that averages the gradients of all
-    machines."""
+    """Training progress per second, in updates that average the gradients of all machines."""
     speed: float
     """Training speed to a given quality, relative to b = 0."""
     learning_rate: float | None
@@ -75,8 +68,7 @@ class LocalStepsAdvice(Struct, frozen=True, kw_only=True, rename="camel"):
 
     step_seconds: float
     exchange_seconds: float
-    """The time per synchronization that goes to exchanging and updating the parameters, rather than to local
-    steps."""
+    """The time per synchronization for exchanging and updating the parameters."""
     local_steps: int
     speed: float
     """Training speed to a given quality, relative to the job's current number of local steps."""
@@ -87,11 +79,9 @@ class BalancingAdvice(Struct, frozen=True, kw_only=True, rename="camel"):
 
     min_batch_size: int
     gain: float
-    """The fraction of the analyzed run's time per example that smaller batches for slower workers would
-    save."""
+    """The fraction of the run's time per example that would be saved."""
     batches: float
-    """The size of an update when slower workers get smaller batches, in full mini-batches: its examples
-    divided by the batch size."""
+    """The size of an update, in full mini-batches."""
     iteration_seconds: float
     speed: float
     """Training speed to a given quality, relative to equal batches with b = 0."""
@@ -104,26 +94,20 @@ class Advice(Struct, frozen=True, kw_only=True, rename="camel"):
     noise_scale: float
     """The gradient noise scale in mini-batches, measured or assumed."""
     divisions: tuple[Split, ...]
-    """The compared splits into N and b: from b = 0 up to half of the machines, plus the split that was
-    run."""
+    """From b = 0 up to half of the machines, plus the split that was run."""
     fewest: int = 1
     """The lowest number of workers (N), not counting backup workers, that may be recommended."""
     exchanging: LocalStepsAdvice | None = None
     sharding: ShardAdvice | None = None
-    """The advice on how many parameter server shards to divide the model between. If present, all other
-    predictions assume the recommended number of shards."""
+    """If it is present, all other predictions assume the recommended number of shards."""
     compression: str | None = None
     """The recommended `wire.compression`; None if it should not change. The predictions do not assume it."""
     balancing: BalancingAdvice | None = None
-    """The predicted gain from `training.minBatchSize`, which gives slower workers smaller batches; None if
-    the run would not gain. The other predictions do not assume it."""
+    """None if the run would not gain from `training.minBatchSize`. The predictions do not assume it."""
 
     @property
     def best(self) -> Split:
-        """The recommended N and b: of the choices within 1% of the fastest, the one with fewest backups.
-
-        Only choices with an N of at least `fewest` count.
-        """
+        """Of the splits within 1% of the fastest whose N is at least `fewest`, that with fewest backups."""
         min_speed = _EQUAL_SPEED_RATIO * max(
             split.speed for split in self.divisions if split.workers >= self.fewest
         )
@@ -154,9 +138,7 @@ def advise(
 ) -> Advice:
     """Predict the training speed for the splits of `machines` into N workers and b backup workers.
 
-    b ranges from 0 to half of the machines. The split that `stats` measured is included too, if it has as
-    many machines. `noise_scale` is the gradient noise scale in mini-batches, and `tuned_for` the N for which
-    the learning rate in `training` was tuned.
+    `tuned_for` is the N for which the learning rate in `training` was tuned.
     """
     fewest = (machines + 1) // 2
     candidates = list(range(machines, fewest - 1, -1))
@@ -192,18 +174,11 @@ def advise(
 def advise_balancing(
     stats: StepStats, advice: Advice, estimate: Estimate, min_batch_size: int
 ) -> BalancingAdvice:
-    """Predict the training speed if slower workers get the smaller batches that `estimate` proposes.
-
-    The speed is relative to b = 0 with equal batches, so it can be compared with the speeds in `advice`.
-    `min_batch_size`, the `training.minBatchSize` to recommend, is only copied into the result.
-    """
+    """Predict the speed with the smaller batches of `estimate`, on the same scale as those in `advice`."""
     shares = dict.fromkeys(stats.times, 1.0) | estimate.shares
 
     def balanced(rank: int, seconds: float) -> float:
-        """Return what a step of `seconds` would take worker `rank` with its smaller batch.
-
-        A smaller batch shortens loading and computing, but not the transfers.
-        """
+        """Return the time of a step with a smaller batch, which does not shorten the transfers."""
         return seconds - min(seconds, estimate.step_seconds.get(rank, 0.0)) * (1 - shares[rank])
 
     def slowest(times: Mapping[int, Sequence[float]]) -> float:
@@ -226,11 +201,9 @@ def advise_balancing(
 def advise_local_steps(
     stats: StepStats, machines: int, steps: int, unpacked: float = 1.0
 ) -> LocalStepsAdvice | None:
-    """Recommend how many optimizer steps (H) each worker should take alone between synchronizations.
+    """Recommend a number of local steps, from a job that ran with `steps`; None without worker timings.
 
-    `stats` is from a job that ran with H = `steps`. Return None without worker timings. Each doubling of H is
-    assumed to cost the same number of extra training steps. `unpacked` is how many times as long as measured
-    a synchronization would take with H = 1.
+    `unpacked` is how many times as long as measured a synchronization would take without local steps.
     """
     if not stats.working_seconds:
         return None
@@ -249,27 +222,19 @@ def advise_local_steps(
 
 
 def with_exchange(computing: StepStats, seconds: float, machines: int) -> StepStats:
-    """Return the timing statistics `computing`, which exclude transfers, with a transfer time added.
-
-    `seconds` is the time that exchanging gradients and parameters takes per iteration with `machines`
-    workers.
-    """
+    """Add the `seconds` that an exchange takes with `machines` workers to statistics that exclude it."""
     exchange = seconds * len(computing.times) / machines
     return structs.replace(computing, iteration_seconds=computing.working_seconds + exchange)
 
 
 def exchange_seconds(stats: StepStats, machines: int) -> float:
-    """Predict the time to exchange gradients and parameters once with `machines` workers; 0 if unknown.
-
-    It is proportional to the number of machines, because they all share the aggregator's network link.
-    """
+    """Predict the time of an exchange, or 0. It grows with `machines`, which share the aggregator's link."""
     if not stats.working_seconds:
         return 0.0
     return max(0.0, stats.iteration_seconds - stats.working_seconds) * machines / len(stats.times)
 
 
 def _iteration_seconds(stats: StepStats, machines: int) -> list[float]:
-    """Predict the mean iteration time for each N (gradients per update) from 1 to `machines`."""
     last = len(stats.arrivals) - 1
     # The overhead beyond the slowest gradient: the update and the communication.
     overhead = max(0.0, stats.iteration_seconds - stats.arrivals[last])
@@ -288,11 +253,7 @@ def _iteration_seconds(stats: StepStats, machines: int) -> list[float]:
 
 
 def _simulate(stats: StepStats, machines: int) -> tuple[_Floats, _Floats]:
-    """Simulate iterations on `machines` workers, and return two arrays with an entry for each N.
-
-    The first has the mean seconds until the N-th gradient if all workers start together. The second has the
-    extra delay that arises because a late worker that computes to completion starts its next mini-batch late.
-    """
+    """Return for each N the mean time to the N-th gradient, and the extra delay from late starts."""
     random = np.random.default_rng(0)
     iterations = min(_SIMULATED_ITERATIONS, max(_MIN_SIMULATED_ITERATIONS, _MAX_SIMULATED_STEPS // machines))
     step_times = [np.array(row) for _, row in sorted(stats.times.items())]

@@ -13,77 +13,63 @@ from typing import Final, NamedTuple
 GUIDE: Final = "docs/advanced/balance-batches.md"
 """The page of the manual to which messages about balancing refer."""
 _SHORT_WINDOW: Final = 8
-"""How many of each worker's latest step times are compared first when looking for slow workers. The number is
-small, so that batch sizes follow a clear change of speed quickly."""
+"""The step times that are compared first. They are few, so that sizes follow a clear change quickly."""
 LONG_WINDOW: Final = 48
-"""How many of its latest step times are kept for each worker. All of them are compared if the last few show
-no difference between the workers, to find one that noise hides."""
+"""The step times that are kept. All are compared if noise hides any difference in the last few."""
 _MIN_ITERATIONS: Final = 6
-"""How many step times at least one worker must have before the workers' speeds are compared. Fewer say too
-little about the noise."""
+"""The step times that some worker needs before speeds are compared. Fewer say too little about noise."""
 _MIN_MEASUREMENTS: Final = 3
-"""How many step times a worker needs to be included when speeds are compared. It is below `_MIN_ITERATIONS`,
-which one worker must reach first, because a slow worker may seldom finish a step."""
+"""The step times that any other worker needs. They are fewer, as a slow one may seldom finish a step."""
 _MIN_ERROR: Final = 0.04
-"""The smallest relative error that is assumed for a worker's step time. Workers whose times differ by less
-than twice this fraction count as equally fast."""
+"""The least relative error of a step time. Workers that differ by less than twice this are equally fast."""
 _FEW_CHANGES: Final = 8
-"""Inflates the estimated noise of step times while there is little data. With n differences between
-consecutive step times, the noise is multiplied by 1 + this / n, as a few may all be small by chance."""
+"""With n differences between step times, the noise grows by this / n, as a few may be small by chance."""
 _DEVIATIONS: Final = 2
-"""The base margin of error of a worker's step time, in standard deviations. It is widened in a job with
-several workers."""
+"""The base margin of error of a step time, in standard deviations."""
 _DEVIATIONS_FOR_MANY: Final = 1.8
-"""Widens the margin of error of a step time in a job with n workers, by this × √(ln n) standard deviations.
-The largest of n normal errors grows like that, so without it a large job would always have a worker that
-seems slow."""
+"""With n workers, the margin grows by this × √(ln n), as the largest of n normal errors does. Otherwise a
+large job would always have a worker that seems slow.
+"""
 _MIN_SIZE_CHANGE: Final = 2.5
-"""How far apart two batch sizes must be before a worker's step times at them are used to estimate its fixed
-overhead per step. It is the log of their ratio, in widths of the log time's confidence interval. With closer
-sizes, noise could hide the effect of the size, and the whole step would seem fixed."""
+"""How far apart two batch sizes must be to fit a step's fixed part, as their log ratio in widths of the log
+time's confidence interval. With closer sizes, noise could make the whole step seem fixed.
+"""
 _TIME_TOLERANCE: Final = 1.03
-"""Batch sizes whose predicted speed is within this factor of the best count as equally good. Without this
-tolerance, small changes of the estimates would keep changing the sizes."""
+"""Sizes within this factor of the best speed are equally good, or they would change with every estimate."""
 _MAX_FIXED: Final = 0.8
-"""A slow worker gets a smaller batch only if at most this fraction of its step time is independent of the
-batch size. Beyond it, a smaller batch would lose examples and save hardly any time."""
+"""With a larger fixed part of the step, a smaller batch would lose examples and save hardly any time."""
 _RETRY_FACTOR: Final = 1.15
-"""If a smaller batch did not make a worker faster, one is tried again once the worker's step time has changed
-by this factor."""
+"""After a smaller batch has not helped, one is tried again once the step time has changed by this factor."""
 _RECHECKS: Final = (500, 5_000, 50_000)
-"""When the workers' speeds have differed for one of these numbers of iterations, all get equal batches and
-are measured anew. If a worker recovers just as its batch shrinks, that looks like the effect of the smaller
-batch, and would otherwise never be noticed."""
+"""After this many unequal iterations, all workers get equal batches and are measured anew. A recovery just as
+a batch shrinks looks like the effect of that, and would otherwise never be noticed.
+"""
 _RECHECK_ITERATIONS: Final = 2 * LONG_WINDOW
-"""For how many iterations `Worker.unequal_for` keeps counting after a recheck, which gives all workers equal
-batches to measure them anew. That leaves time to find their speed difference again. If the count restarted, a
-steady difference would be rechecked every 500 iterations."""
+"""How long `Worker.unequal_for` keeps counting after a recheck, while the difference is found again. If the
+count restarted, a steady difference would be rechecked every 500 iterations.
+"""
 _SIZES: Final = 16
-"""A worker's batch size changes in steps of about the full batch size divided by this number. That keeps the
-distinct sizes few, as each new one can cause a compilation."""
+"""The number of distinct batch sizes. They are few, as each new one can cause a compilation."""
 _COMMUNICATION: Final = 0.25
-"""The assumed communication time per iteration, as a fraction of the fastest worker's step time. Smaller
-batches do not shorten it. If it were ignored, many workers would give up examples to keep up with a single
-fast one."""
+"""The assumed communication time, as a fraction of the fastest step. If it were ignored, many workers would
+give up examples to keep up with a single fast one.
+"""
 
 
 class Limits(NamedTuple):
-    """The batch sizes that a worker may be given, from `minimum` to `maximum`, to even out step times.
+    """The batch sizes that a worker may be given. Every worker starts with the full `batch_size`.
 
-    `batch_size` is the full size, which every worker starts with. If `maximum` is above it, examples move
-    from slow to fast workers, and the global batch size stays constant, as DDP needs. If not, slow workers
-    only get fewer examples.
+    If `maximum` is above that, examples move from slow to fast workers, and the global batch size stays
+    constant, as DDP needs. If not, slow workers only get fewer examples.
     """
 
     batch_size: int
     minimum: int
     maximum: int
     backups: int = 0
-    """How many of the slowest workers an iteration does not wait for. It is ignored if the global batch size
-    must stay constant."""
+    """How many of the slowest workers are not awaited. A constant global batch size ignores this."""
     multiple_of: int = 1
-    """Every worker's batch size is a multiple of this number, which divides `batch_size`. It applies only if
-    the global batch size must stay constant."""
+    """With a constant global batch size, every size is a multiple of this divisor of `batch_size`."""
 
 
 class Measurement(NamedTuple):
@@ -102,15 +88,11 @@ class Worker(NamedTuple):
     fixed: float = 0.0
     """The fraction of the worker's step time for a full-size batch that does not depend on the batch size."""
     log_seconds: tuple[float, ...] = ()
-    """The logarithms of the worker's latest step times, since its batch size or its estimated slowdown was
-    last set."""
+    """The latest step times, since the batch size or the estimated slowdown was last set."""
     before: Measurement | None = None
-    """An earlier batch size of the worker, with its median step time, or None. It is kept until `fixed`, the
-    fraction of a step that does not depend on the size, has been estimated by comparing it with the time at
-    another size."""
+    """A measurement at an earlier size, which is kept until `fixed` has been estimated from it."""
     unequal_for: int = 0
-    """For how many consecutive iterations the job's workers have differed in speed. All workers hold the same
-    value."""
+    """For how many iterations in a row the workers have differed in speed. All hold the same value."""
 
     @property
     def adjustable(self) -> bool:
@@ -175,11 +157,9 @@ def rebalance(
 
 
 def expected_gain(slowdowns: Sequence[float], limits: Limits) -> float:
-    """Return the fraction of the time per example that is saved by giving slow workers smaller batches.
+    """Return the fraction of the time per example that balancing saves over equal batches.
 
-    The baseline is equal batches, with every step waiting for the slowest worker. `slowdowns` are the
-    workers' step times for equal batches, in any unit. Step times are taken to be proportional to the batch
-    size, and communication is left out.
+    Step times are taken to be proportional to the batch size, and communication is left out.
     """
     sizes = expected_sizes(slowdowns, limits)
     equal = max(slowdowns) / len(slowdowns)
@@ -188,10 +168,7 @@ def expected_gain(slowdowns: Sequence[float], limits: Limits) -> float:
 
 
 def expected_sizes(slowdowns: Sequence[float], limits: Limits) -> list[int]:
-    """Return the batch size that balancing would give each worker.
-
-    `slowdowns` are the workers' step times for equal batches, in any unit.
-    """
+    """Return the batch sizes of workers whose step times for equal batches are `slowdowns`, in any unit."""
     workers = {rank: Worker(limits.batch_size, slowdown) for rank, slowdown in enumerate(slowdowns)}
     return [worker.batch_size for worker in _resize(workers, limits).values()]
 
@@ -211,7 +188,6 @@ def is_too_noisy(step_seconds: Iterable[Sequence[float]]) -> bool:
 
 
 def _count_unequal(previous: Mapping[int, Worker]) -> int:
-    """Return for how many consecutive iterations the workers' speeds have differed, counting this one."""
     count = max((worker.unequal_for for worker in previous.values()), default=0) + 1
     are_equal = all(worker.slowdown == 1 for worker in previous.values())
     is_rechecking = any(0 < count - recheck < _RECHECK_ITERATIONS for recheck in _RECHECKS)
@@ -229,24 +205,17 @@ def _add(worker: Worker, measurement: Measurement | None) -> Worker:
 
 
 def _error(log_seconds: Sequence[Sequence[float]]) -> float:
-    """Return the margin of error of one log step time, given each worker's recent log step times.
-
-    It grows with the number of workers, as any of them could exceed it by chance. The noise is taken from the
-    median change from one step to the next, which is about one standard deviation and ignores a few stalls.
-    """
+    """Return the margin of error of one log step time, given each worker's recent ones."""
     changes: list[float] = []
     for times in log_seconds:
         changes += [abs(earlier - later) for earlier, later in pairwise(times)]
+    # The median change between steps is about one standard deviation, and ignores a few stalls.
     deviation = median_low(changes) * (1 + _FEW_CHANGES / len(changes))
     return deviation * (_DEVIATIONS + _DEVIATIONS_FOR_MANY * math.sqrt(math.log(len(log_seconds))))
 
 
 def _estimate(log_seconds: Sequence[float], error: float) -> _Estimate:
-    """Return the median of a worker's log step times, with a confidence interval.
-
-    `error` is the margin of error of a single time. The interval also spans the measurements around the
-    median, so that a few stalls in a row prove nothing.
-    """
+    """Return the median, with an interval so wide that a few stalls in a row prove nothing."""
     ordered = sorted(log_seconds)
     root = math.sqrt(len(log_seconds))
     middle = median_low(ordered)
@@ -263,11 +232,7 @@ def _differ(estimates: list[_Estimate]) -> bool:
 
 
 def _fit(worker: Worker, time: _Estimate, limits: Limits) -> Worker:
-    """Return `worker` with a new estimate of the fraction of its step that is independent of batch size.
-
-    `time`, its step time at the current size, is compared with that at an earlier size. The worker is
-    returned unchanged if there is no earlier size, or the two are too close for the noise.
-    """
+    """Estimate a step's fixed part from `time` and the time at an earlier size, if noise allows that."""
     size = worker.batch_size
     before = worker.before
     if not before or not worker.adjustable:
@@ -285,11 +250,7 @@ def _fit(worker: Worker, time: _Estimate, limits: Limits) -> Worker:
 
 
 def _remember(worker: Worker, time: _Estimate, limits: Limits) -> Worker:
-    """Return `worker` with its current batch size and step `time` saved in `before`, ahead of a resize.
-
-    `_fit` later compares the time at the new size with it. An older measurement is kept instead if the step
-    time has not measurably changed since, although the batch size has.
-    """
+    """Save the current size and `time` ahead of a resize, so that `_fit` can compare with them."""
     current = Measurement(worker.batch_size, math.exp(time.median))
     before = worker.before
     if before and not worker.adjustable:
@@ -313,8 +274,7 @@ def _regroup(
 ) -> dict[int, Worker]:
     """Return the workers with new slowdowns, equal for those whose step times cannot be told apart.
 
-    A slowdown is a worker's relative time for a full batch; 1 corresponds to the log step time `log_step`.
-    `times` are the step times at the current sizes, by rank. The workers are sorted by speed, and a group
+    A slowdown of 1 corresponds to the log step time `log_step`. The workers are sorted by speed, and a group
     whose times differ significantly is cut at its widest gap, until no group's times do.
     """
     workers = {rank: _remember(worker, times[rank], limits) for rank, worker in workers.items()}
@@ -338,10 +298,7 @@ def _regroup(
 
 
 def _resize(workers: dict[int, Worker], limits: Limits) -> dict[int, Worker]:
-    """Return the workers, by rank, with batch sizes chosen from their estimated speeds.
-
-    Each `slowdown`, the relative time for a full batch, is rescaled so that the fastest worker's is 1.
-    """
+    """Choose the batch sizes, and rescale the slowdowns so that the fastest worker's is 1."""
     fastest = min((worker.slowdown for worker in workers.values()), default=1.0)
     workers = {rank: worker._replace(slowdown=worker.slowdown / fastest) for rank, worker in workers.items()}
     adjustable = {rank: worker for rank, worker in workers.items() if worker.adjustable}
@@ -388,11 +345,7 @@ def _move_examples(workers: dict[int, Worker], limits: Limits) -> dict[int, int]
 
 
 def _remove_examples(workers: dict[int, Worker], limits: Limits) -> dict[int, int]:
-    """Return batch sizes by rank in which slow workers get fewer examples, and no worker gets more.
-
-    Each worker's time for a full batch is tried as the target step time, to which slower workers shrink their
-    batches. The target that gives about the most examples per second is chosen.
-    """
+    """Shrink the slower workers' batches to the step time that gives the most examples per second."""
     unit = max(1, limits.batch_size // _SIZES)
 
     def largest_size(worker: Worker, time: float) -> int:

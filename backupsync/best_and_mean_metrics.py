@@ -24,11 +24,7 @@ class Best(Struct, frozen=True):
     """Number of updates applied to the evaluated parameters."""
 
     def beats(self, other: "Best | None", by: float = 0.0) -> bool:
-        """Whether this value is better than `other` by more than `by`.
-
-        A finite value always beats None, and a value of another metric or direction. NaN and infinity never
-        win.
-        """
+        """Whether this value is finite, and better than `other` by more than `by` or of another metric."""
         if not math.isfinite(self.value):
             return False
         if other is None or (other.metric, other.direction) != (self.metric, self.direction):
@@ -43,10 +39,7 @@ class Best(Struct, frozen=True):
 def mean_of(
     logged: Sequence[Mapping[str, float]], weights: Sequence[float] | None = None
 ) -> dict[str, float]:
-    """Return the weighted mean of each metric over the mappings in `logged` that contain it.
-
-    A mapping of weight 0 counts only for a metric that no mapping with a higher weight contains.
-    """
+    """Return each metric's weighted mean. Weights of 0 count only for a metric that has no others."""
     samples: dict[str, list[tuple[float, float]]] = {}
     for values, weight in zip(logged, weights or [1.0] * len(logged), strict=True):
         for name, value in values.items():

@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import IO, Final
 
 MAX_STORED_BYTES: Final = 256 << 20
-"""The limit for a report or a file of a local job's state. A report with the most metrics and the longest
-names at each of its points has half of it."""
+"""The limit for a report or a local job's state. The largest possible report has half of it."""
 MAX_LINE_BYTES: Final = 128 << 20
 """The limit for a line of a trace or of events. It fits the summary line of such a report's trace."""
 _BLOCK_BYTES: Final = 1 << 18
@@ -40,10 +39,7 @@ def read_bounded(path: Path, limit_bytes: int, remedy: str) -> bytes:
 
 
 def line_blocks(file: IO[bytes], remedy: str) -> Iterator[bytes]:
-    """Yield the file in blocks of complete lines, followed by any incomplete last line.
-
-    Raises OSError, with `remedy` if a line is too long.
-    """
+    """Yield blocks of complete lines, and then the rest. Raises OSError, with `remedy` for a long line."""
     rest = bytearray()
     while block := file.read(_BLOCK_BYTES):
         if len(rest) + len(block.partition(b"\n")[0]) > MAX_LINE_BYTES:

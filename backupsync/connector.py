@@ -46,17 +46,10 @@ class Connector(Generic[M]):
         *,
         link_wire: WireSpec | None = None,
     ) -> None:
-        """Set up the connector, without connecting yet.
-
-        `key` is the job's shared secret, and `decoder` parses the aggregator's messages. `encryption` is
-        "None" or "Curve" (CurveZMQ). `wire` sets the handshake's timeout and the connections' settings.
-        `link_wire`, if given, replaces it for the latter.
-        """
+        """`encryption` is "None" or "Curve". `link_wire` replaces `wire` for all but the handshake."""
         self.answer_seconds = wire.timeout_seconds / 2
-        """How long each step of the handshake may take."""
         self.epoch = 0
-        """Identifies the newest aggregator with which a handshake has succeeded, by a number that rises each
-        time the aggregator is replaced. An aggregator with a lower one is outdated, and is rejected."""
+        """The newest aggregator with which a handshake has succeeded. Older ones are rejected."""
         self.server_key = curve_key(key) if encryption == "Curve" else None
         self._context = context
         self._endpoint = endpoint
@@ -66,17 +59,11 @@ class Connector(Generic[M]):
         self._turns = count()
 
     def next_endpoint(self) -> str:
-        """Resolve the aggregator's host name, and return one of its addresses, the next one on each call.
-
-        Raises ConnectionLost.
-        """
+        """Return the next of the aggregator's addresses. Raises ConnectionLost."""
         return resolve(self._endpoint, next(self._turns))
 
     def open(self, endpoint: str, max_payload: int) -> Link[M]:
-        """Begin to connect to `endpoint`, encrypted if the job asks for that, but without the handshake.
-
-        `max_payload` is the size in bytes of the largest payload that the link may receive.
-        """
+        """Begin to connect, without the handshake. `max_payload` limits received payloads, in bytes."""
         address = Address(endpoint, self.server_key)
         return Link(self._context, address, self._wire, max_payload, self._decoder)
 
@@ -91,10 +78,8 @@ class Connector(Generic[M]):
     ) -> tuple[Link[M], S]:
         """Connect to the aggregator, authenticate both sides, and return the link and the welcome message.
 
-        `hello` is the first message to send, `proof` wraps this side's MAC in the second, and `welcome` is
-        the type of the final answer. `max_payload` limits received payloads, in bytes. `check` may raise to
-        cancel a wait. `endpoint` defaults to the aggregator's next address. Raises ConnectionLost,
-        errors.Refused.
+        `proof` wraps this side's MAC in a message. `endpoint` defaults to the aggregator's next address.
+        Raises ConnectionLost, errors.Refused.
         """
         link = self.open(endpoint or self.next_endpoint(), max_payload)
         try:
@@ -120,9 +105,8 @@ class Connector(Generic[M]):
     ) -> T:
         """Call `attempt` until it connects, and return its result. Raises errors.Refused.
 
-        Lost connections are retried, because the aggregator may start late or be replaced. The refusal
-        NOT_A_MEMBER is retried for `unlisted_seconds`, as the aggregator's list of the job's workers may be
-        out of date. `check` runs before each try and may raise to cancel, and `pause` waits between tries.
+        The refusal NOT_A_MEMBER is retried for `unlisted_seconds`, as the aggregator's list may be out of
+        date.
         """
         began_at = time.monotonic()
         logged_at = began_at
@@ -172,10 +156,9 @@ class Connector(Generic[M]):
 def expect(
     link: Link[M], kind: type[T], seconds: float, check: Callable[[], None] = lambda: None
 ) -> tuple[T, Buffer | None]:
-    """Wait up to `seconds` for the next message, which must be a `kind`; return it and its payload, if any.
+    """Wait for the next message, which must be a `kind`. `check` may raise to cancel the wait.
 
-    `check` is called during the wait, and may raise to cancel it. Raises errors.Refused if the aggregator
-    refuses, and ConnectionLost on a timeout, another kind of message, or a handshake that it has dropped.
+    Raises errors.Refused, and ConnectionLost on a timeout, another kind of message, or a dropped handshake.
     """
     deadline = time.monotonic() + seconds
     while (received := link.receive()) is None:

@@ -4,10 +4,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 
 def percent(ratio: float) -> str:
-    """Format a fraction as a percentage, such as 37%.
-
-    A value between 0 and 1 that would round to 0% or 100% gives <1% or >99%.
-    """
+    """Format a fraction as a percentage, with <1% and >99% for those that would round to 0% or 100%."""
     text = f"{ratio:.0%}"
     if text == "0%" and ratio > 0:
         return "<1%"
@@ -17,10 +14,7 @@ def percent(ratio: float) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration as `0.35 s`, `12 s`, `2 min 5 s` or `1 h 20 min`.
-
-    Below a minute, it is rounded to two significant digits.
-    """
+    """Format a duration as `0.35 s`, `12 s`, `2 min 5 s` or `1 h 20 min`."""
     if seconds < 60:
         return f"{seconds:.2g} s"
     minutes, rest = divmod(int(seconds), 60)
@@ -89,10 +83,7 @@ def shorten(text: str, longest: int) -> str:
 
 
 def first_and_last_line(message: str) -> str:
-    """Shorten an error message to its first and last line, joined by an ellipsis.
-
-    The first line says which process failed, and the last line of a traceback has the exception.
-    """
+    """Shorten an error to its first line, which names the process, and its last, with the exception."""
     first, *rest = message.strip().splitlines() or [""]
     if not rest:
         return first

@@ -13,27 +13,19 @@ from typing import Final
 from msgspec import Struct
 
 _HORIZON: Final = 64
-"""The effective number of updates in the moving average behind the gradient noise scale. It is limited
-because the true gradient shrinks during training."""
+"""The length of the moving average. It is limited because the true gradient shrinks during training."""
 _MIN_SAMPLES: Final = 8
-"""The fewest per-update estimates of gradient variance and squared norm that are averaged before their ratio,
-the noise scale, is taken. A single estimate may even be negative."""
+"""The fewest estimates that are averaged before their ratio is taken. A single one may even be negative."""
 MAX_NOISE_SCALE: Final = 1e9
-"""The upper limit of the gradient noise scale, in mini-batches. It stands for gradients that are pure noise,
-where progress grows in proportion to the number that are averaged."""
+"""The noise scale of pure noise, where progress grows in proportion to the number of gradients."""
 
 
 class NoiseSample(Struct, frozen=True):
-    """One update's estimates of the gradients' variance (noise) and of the true gradient's squared norm.
-
-    Either may be negative; only their means over many updates are meaningful.
-    """
+    """One update's estimates of S and |G|². Either may be negative, and only their means are meaningful."""
 
     variance: float
-    """The expected squared distance between one mini-batch's gradient and the true gradient (S in McCandlish
-    et al.). If mini-batches have different weights, it is that of one with the mean weight."""
+    """S, for a mini-batch with the mean weight."""
     signal: float
-    """An estimate of |G|², the squared norm of the expected gradient over the whole dataset."""
 
 
 class NoiseScale(Struct, frozen=True):
@@ -50,11 +42,7 @@ class NoiseScale(Struct, frozen=True):
 
 
 def sample_noise(norms: Sequence[float], weights: Sequence[float], mean_norm: float) -> NoiseSample | None:
-    """Estimate one update's gradient variance, and the squared norm of the expected gradient.
-
-    `norms` are the norms of the update's gradients, `weights` their weights in the mean, and `mean_norm` the
-    norm of that mean. Returns None with fewer than two positive weights, or if a value is not finite.
-    """
+    """Estimate S and |G|² from one update; None with fewer than two weights, or a non-finite value."""
     total = math.fsum(weights)
     count = sum(weight > 0 for weight in weights)
     if count < 2:
@@ -73,32 +61,23 @@ def sample_noise(norms: Sequence[float], weights: Sequence[float], mean_norm: fl
 
 
 def adascale_gain(gradients: float, reference: int, noise_scale: float) -> float:
-    """Return AdaScale's gain: the progress of an update relative to a reference update.
-
-    The update averages `gradients` gradients, and the reference update averages `reference`. `noise_scale` is
-    the gradient noise scale, in mini-batches.
-    """
+    """Return the progress of an update of `gradients` gradients, relative to one of `reference`."""
     return gradients * (reference + noise_scale) / (reference * (gradients + noise_scale))
 
 
 def rate_factor(gradients: int, reference: int, noise_scale: float, optimizer: str) -> float:
-    """Return the factor for the learning rate when an update averages `gradients` gradients.
-
-    The rate was tuned for `reference` gradients. If the class name `optimizer` is that of a kind of SGD, the
-    factor is AdaScale's gain at `noise_scale`, the gradient noise scale in mini-batches. Nearly all others,
-    such as Adam, Lion and Lamb, divide by the gradient's magnitude, and get the square root of the ratio.
-    """
+    """Return the factor for a learning rate that was tuned for `reference` gradients."""
     if "SGD" in optimizer:
         return adascale_gain(gradients, reference, noise_scale)
+    # Nearly all others, such as Adam, Lion and Lamb, divide by the gradient's magnitude.
     return math.sqrt(gradients / reference)
 
 
 def mean_noise_scale(samples: Sequence[tuple[int, NoiseSample]]) -> float | None:
-    """Return the gradient noise scale over a period of training, from (number of gradients, sample) pairs.
+    """Return the noise scale over a period, from (number of gradients, sample) pairs; None if all are 0.
 
-    The scale grows during training, so each group of consecutive samples is weighted by its progress, which
-    is the fraction of signal in its updates. With the result n, the number of updates needed for the period
-    is proportional to 1 + n/N. Return None if the samples show neither signal nor noise.
+    The scale grows during training, so each group of samples is weighted by its progress. With the result n,
+    the number of updates needed for the period is proportional to 1 + n/N.
     """
     progress = 0.0
     lost = 0.0
@@ -119,11 +98,9 @@ class NoiseMeter(Struct, omit_defaults=True):
     weight: float = 0.0
     """The sum of the weights of all per-update samples in the noise scale's exponential moving average."""
     squares: float = 0.0
-    """The sum of the squared weights of the per-update samples in the noise scale's moving average. The
-    effective number of samples is `weight`² divided by this."""
+    """The sum of the squared weights. The effective number of samples is `weight`² divided by this."""
     sums: tuple[float, float, float, float, float] = (0.0, 0.0, 0.0, 0.0, 0.0)
-    """The exponentially weighted sums of S, |G|², S², |G|⁴ and S·|G|², where S is a mini-batch gradient's
-    variance and G the true gradient."""
+    """The exponentially weighted sums of S, |G|², S², |G|⁴ and S·|G|²."""
 
     def add(self, sample: NoiseSample) -> None:
         """Add one update's estimates of gradient variance and squared norm to the moving average."""
@@ -143,10 +120,7 @@ class NoiseMeter(Struct, omit_defaults=True):
 
     @property
     def guess(self) -> float:
-        """The best estimate of the gradient noise scale, in mini-batches, however uncertain.
-
-        It is `MAX_NOISE_SCALE` without samples, or if they show only noise.
-        """
+        """The best estimate, however uncertain; `MAX_NOISE_SCALE` without samples or signal."""
         variance, signal = self.sums[:2]
         return min(MAX_NOISE_SCALE, max(0.0, variance) / signal) if signal > 0 else MAX_NOISE_SCALE
 

@@ -15,35 +15,26 @@ from backupsync.spec import BackupSyncJob
 from backupsync.wire.auth import derive_key
 
 RENDEZVOUS_PORTS: Final = 100
-"""The number of rendezvous ports through which worker 0's pod cycles, one for each restart of the ranks. A
-rank on a node that was cut off may still be running, and must not find the store of a later restart."""
+"""Restarts cycle through this many ports, as a rank that was cut off must not find a later store."""
 WORKER_VARIABLE = "BACKUPSYNC_WORKER"
 AGGREGATOR_VARIABLE = "BACKUPSYNC_AGGREGATOR"
 SHARD_VARIABLE = "BACKUPSYNC_SHARD"
 NODE_VARIABLE: Final = "BACKUPSYNC_NODE"
-"""The environment variable with the name of the pod's node. A pod learns that only at run time, so it
-overrides the launch configuration."""
+"""A pod learns the name of its node only at run time, so this overrides the launch configuration."""
 OBSERVE_VARIABLE: Final = "BACKUPSYNC_OBSERVE"
-"""The environment variable that makes BackupSync monitor a script started by another launcher, such as
-torchrun. `backupsync_startup` reads it before it imports this module."""
+"""Monitors a script under another launcher. `backupsync_startup` reads it before importing this module."""
 START_VARIABLE: Final = "BACKUPSYNC_START"
-"""The environment variable that counts how often a worker has restarted by re-executing itself. The higher of
-its value and `WorkerLaunch.start` applies."""
+"""How often a worker has re-executed itself. The higher of this and `WorkerLaunch.start` applies."""
 STORAGE_VARIABLE: Final = "BACKUPSYNC_STORAGE_BYTES"
-"""The environment variable with the pod's ephemeral storage limit in bytes. It is set if the job's trace is
-kept in that storage."""
+"""The pod's ephemeral storage limit in bytes, if the job's trace is kept in that storage."""
 HASH_SEED_VARIABLE: Final = "PYTHONHASHSEED"
 HASH_SEED: Final = "0"
-"""The default PYTHONHASHSEED of a job. It fixes the order of sets across workers, loader processes and
-resumes, so that a program that numbers its classes by iterating over a set gets the same numbers
-everywhere."""
+"""The default PYTHONHASHSEED, so that classes numbered by iterating over a set are the same everywhere."""
 
 _MAX_VARIABLE_BYTES: Final = 128_000
-"""The most bytes that are put into one environment variable. Linux does not start a process with more than
-128 KiB in one."""
+"""Linux does not start a process with more than 128 KiB in one environment variable."""
 _PART_LENGTH: Final = _MAX_VARIABLE_BYTES // 4
-"""The characters per environment variable when a launch configuration is too long for one and is split. A
-character takes up to four bytes."""
+"""The characters in each part of a split configuration. A character takes up to four bytes."""
 
 
 class _Launch(Struct, frozen=True, kw_only=True, dict=True):
@@ -98,14 +89,11 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     start: int = 0
     """How often this worker's process has already been restarted in place, that is, without a new pod."""
     restart_in_place: Literal["exit", "exec"] = "exit"
-    """How the process restarts without being replaced. With "exit", it exits with code 75 and is started
-    again. With "exec", as in a worker's pod, it re-executes itself with `start` incremented."""
+    """With "exit", it exits with code 75 and is started again. With "exec", it re-executes itself."""
     scratch_directory: str | None = None
-    """A directory that survives container restarts, in which the worker counts its restarts. None outside a
-    pod."""
+    """In a pod, a directory that survives container restarts, in which the worker counts them."""
     node: str = "local"
-    """The name of the worker's node. Local runs make up a new one for each replacement, so that injected
-    slowdowns can select nodes."""
+    """Local runs make up a new node for each replacement, so that injected slowdowns can select nodes."""
     program_directory: str = "."
     """Directory that contains the entrypoint or script."""
     metrics_port: int | None = None
@@ -113,49 +101,36 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     metrics_file: str | None = None
     """In local runs, the file to which the worker writes the port of its /metrics endpoint."""
     injection: dict[str, Any] | None = None
-    """The profile of the artificial slowdowns and faults to inject into the worker, with defaults filled in;
-    None if there are none."""
+    """The injection profile, with its defaults filled in."""
     threads: int = 1
     virtual: bool = False
-    """Whether the job runs on a simulated clock (virtual time). This process then computes gradients for any
-    of the simulated workers, and so has no data shard of its own."""
+    """Whether the job runs in virtual time, so that this process computes for any simulated worker."""
     resume: bool | UnsetType = UNSET
-    """For a DDP worker, whether the job continues an earlier one, whose files must then be in the working
-    directory."""
+    """Whether a DDP job continues an earlier one, whose files must then be in the working directory."""
     working_directory: str | UnsetType = UNSET
-    """The directory in which the user's script runs in a pod. It is set if the job uses DDP, or if the
-    code was uploaded."""
+    """Where the script runs in a pod. It is set if the job uses DDP, or if the code was uploaded."""
     gathers_files: bool | UnsetType = UNSET
-    """In a DDP job, whether only worker 0's working directory is on a volume, so that it fetches the files of
-    the others when the script has succeeded."""
+    """Whether only a DDP job's worker 0 has a volume, and so fetches the others' files at the end."""
     upload: str | UnsetType = UNSET
-    """Identifies the user's uploaded project, which is in `program_directory`. The script runs from a copy in
-    `working_directory`."""
+    """Identifies the project in `program_directory`. The script runs from a copy in `working_directory`."""
     rendezvous: str | UnsetType = UNSET
-    """In a DDP job, HOST:PORT of worker 0 for this start of the ranks: the script's MASTER_ADDR and
-    MASTER_PORT."""
+    """In a DDP job, the MASTER_ADDR:MASTER_PORT of this start of the ranks."""
     rendezvous_host: str | UnsetType = UNSET
-    """In a DDP job's pod, a template for the host name of worker 0 (MASTER_ADDR). `{attempt}` stands for the
-    number that ends the name of worker 0's pod, which rises whenever that pod is replaced."""
+    """In a DDP job's pod, a template for MASTER_ADDR, where `{attempt}` is that of worker 0's pod."""
     supervised: bool | UnsetType = UNSET
-    """In a DDP job, whether the worker outlives its ranks, and starts new ones when the aggregator says
-    so."""
+    """Whether a DDP worker outlives its ranks, and starts new ones when the aggregator says so."""
     standby: bool | UnsetType = UNSET
-    """In a DDP job whose ranks restart inside their pods, whether this worker starts even its first ranks
-    only when the aggregator tells it to, instead of at once."""
+    """Whether it starts even its first ranks only when the aggregator says so."""
     program_copies: str | UnsetType = UNSET
-    """In a DDP job whose ranks can restart, the directory in which all of them keep the job's version of the
-    program. Its name changes when the user resumes the job, and its parent is the job's own."""
+    """Where supervised workers keep the job's program. Its name changes with each resume by the user."""
     run_directory: str | UnsetType = UNSET
-    """A temporary directory that a local job's processes share, as for lock files, and that is removed after
-    the run. It is set with an `output_file`."""
+    """A temporary directory that a local job's processes share. It is set with an `output_file`."""
     output_file: str | UnsetType = UNSET
     """In a local job that shows its program's output, the file to which workers append `OutputRecord`s."""
     gpus: int | UnsetType = UNSET
     """The number of GPUs that the pod was given. If torch cannot use them, the process exits."""
     machine_gpus: int | UnsetType = UNSET
-    """In a local DDP job, the number of GPUs that all workers have together. On a machine with a single GPU,
-    it may be 0 instead of 1."""
+    """The GPUs of all workers of a local DDP job. On a machine with a single one, it may be 0."""
 
 
 class PodGracePeriods(Struct, frozen=True, kw_only=True):
@@ -165,8 +140,7 @@ class PodGracePeriods(Struct, frozen=True, kw_only=True):
     shard: float | None = None
     """The grace period of the parameter shards' pods, in seconds; None in a job without shards."""
     shard_from_template: bool = False
-    """Whether the shards' pod template sets their grace period. If not, it is derived from
-    `runPolicy.suspendGraceSeconds`."""
+    """Whether their pod template sets it. If not, it is derived from `runPolicy.suspendGraceSeconds`."""
 
 
 class ServerLaunch(_Launch, frozen=True, kw_only=True):
@@ -182,11 +156,9 @@ class AggregatorLaunch(ServerLaunch, frozen=True, kw_only=True):
     """The launch configuration of an aggregator."""
 
     epoch: int
-    """The aggregator's attempt number, which rises each time it is replaced. It is not a pass over the
-    data."""
+    """The aggregator's attempt."""
     desired: dict[str, Any]
-    """The workers that should belong to the job, and its other settings that can change while it runs, as
-    they are at the aggregator's start. It is an encoded `backupsync.control_api.Desired`."""
+    """The encoded `backupsync.control_api.Desired` at the aggregator's start."""
     begun: bool | None = None
     """Whether an earlier aggregator has trained, so that this one must resume; None if unknown."""
     resumes: int | UnsetType = UNSET
@@ -208,37 +180,28 @@ class AggregatorLaunch(ServerLaunch, frozen=True, kw_only=True):
     replay_file: str | None = None
     """The trace file of an earlier run that this job replays; None in a normal run."""
     injection: dict[str, Any] | None = None
-    """The profile of the job's artificial slowdowns and faults, which is recorded in the trace's header; None
-    if there are none."""
+    """The injection profile, for the trace's header."""
     virtual: bool = False
-    """Whether the job runs on a simulated clock (virtual time). The step times of its N + b simulated workers
-    then come from the slowdown profile `injection`, and the real worker processes only compute their
-    gradients."""
+    """Whether the job runs in virtual time, in which the step times come from `injection`."""
     worker_threads: int = 1
     """Intra-op threads of every worker, for the trace's header."""
     threads: int = 1
     shard_endpoint: str | None = None
-    """ZeroMQ endpoint on which the aggregator listens for its shards, the processes that each hold a part of
-    the parameters; None in a job without shards."""
+    """The ZeroMQ endpoint on which the aggregator listens for its shards, if it has any."""
     shards_on_cluster: bool | UnsetType = UNSET
     """Whether a local job would have `shards: Auto` on a cluster, for which it estimates its memory."""
     project_archive: str | UnsetType = UNSET
     """The archive of an uploaded project, which the aggregator serves to the job's pods."""
     resumed_by: str | UnsetType = UNSET
-    """If the job continues an earlier one (`checkpoint.resumeFrom`), its own UID. The field `uid` then has
-    the earlier job's."""
+    """With `checkpoint.resumeFrom`, the job's own UID. The field `uid` then has the earlier job's."""
     checkpoint_from: str | UnsetType = UNSET
     """The job's `checkpoint.from` as the user wrote it, if `manifest` has the path of its mount instead."""
     debug: bool | UnsetType = UNSET
-    """Whether the job runs for a debugger, which may pause a worker for any time. The aggregator then never
-    times out a worker that sends nothing."""
+    """Whether a debugger may pause a worker for any time, so that none is ever timed out."""
 
 
 class ShardLaunch(ServerLaunch, frozen=True, kw_only=True):
-    """The launch configuration of a shard, a process that holds part of the parameters and optimizer state.
-
-    Its `endpoint` is the aggregator's `shard_endpoint`.
-    """
+    """The launch configuration of a shard. Its `endpoint` is the aggregator's `shard_endpoint`."""
 
     index: int
     attempt: int
@@ -249,8 +212,7 @@ class ShardLaunch(ServerLaunch, frozen=True, kw_only=True):
     elementwise_threads: int | UnsetType = UNSET
     """Takes the place of `threads` if the program's optimizer turns out to be elementwise."""
     checkpoint_directory: str | None = None
-    """The directory of the aggregator's checkpoints, if this parameter shard can write there too; else
-    None."""
+    """The directory of the aggregator's checkpoints, if this shard can write there too."""
 
 
 Launch = WorkerLaunch | AggregatorLaunch | ShardLaunch
@@ -262,10 +224,7 @@ _VARIABLES: Final = {
 
 
 def same_rank_remedy(launch: Launch) -> str:
-    """Return the advice for a DDP script whose ranks all seem to train on the same data.
-
-    It suggests `--standalone` if that can help.
-    """
+    """Return the advice for a DDP script whose ranks all seem to train on the same data."""
     remedy = "take the rank from RANK or torch.distributed.get_rank(), and divide the data by it"
     if launch.standalone is False:
         return f"pass --standalone to `backupsync run` if the script is written for one machine, or {remedy}"
@@ -293,10 +252,7 @@ L = TypeVar("L", WorkerLaunch, AggregatorLaunch, ShardLaunch)
 
 
 def to_environment(launch: Launch) -> dict[str, str]:
-    """Encode a launch configuration as an environment variable.
-
-    If it is too long for Linux, it is split into numbered variables, and the main one holds their count.
-    """
+    """Encode a launch configuration as an environment variable, or as several if it is too long."""
     name = _VARIABLES[type(launch)]
     encoded = msgspec.json.encode(launch)
     text = encoded.decode()
@@ -328,7 +284,6 @@ def from_environment(kind: type[L], environment: Mapping[str, str] = os.environ)
 
 
 def _with_runtime_values(launch: WorkerLaunch, environment: Mapping[str, str]) -> WorkerLaunch:
-    """Return `launch` with the node's name and the count of in-place restarts from the environment."""
     start = environment.get(START_VARIABLE, "0")
     if not start.isdecimal():
         raise BackupSyncError(f"{START_VARIABLE} = {start!r}: must be a whole number, 0 or more")

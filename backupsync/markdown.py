@@ -10,10 +10,7 @@ def markdown_table(
     right: Container[int] = (),
     pad: bool = False,
 ) -> str:
-    """Return a Markdown table, without a final newline. Each cell becomes one line, with `|` escaped.
-
-    The columns whose indexes are in `right` are aligned right. With `pad`, columns line up as plain text.
-    """
+    """Return a table without a final newline. The columns in `right` are aligned right."""
     cells = [[" ".join(str(cell).split()).replace("|", "\\|") for cell in row] for row in (headings, *rows)]
     widths = [max(map(len, column)) if pad else 0 for column in zip(*cells, strict=True)]
 

@@ -32,10 +32,7 @@ class ContainerMemory(Struct, frozen=True):
 
     @classmethod
     def of(cls, pod: Mapping[str, Any] | None, container_name: str) -> Self:
-        """Read a container's memory request and limit from a pod or a pod template.
-
-        A container without its own has those of the whole pod. If no request is set, it equals the limit.
-        """
+        """Read a container's memory from a pod or a template, with the fallbacks of Kubernetes."""
         spec = value_at(pod, "spec")
         containers = list_at(spec, "containers")
         container = next((entry for entry in containers if value_at(entry, "name") == container_name), None)
@@ -69,8 +66,7 @@ class MemoryNeeds(Struct, frozen=True, kw_only=True, omit_defaults=True):
     shard_mebibytes: int = 0
     shards: int = 0
     is_tiny: bool = False
-    """Whether the model adds so little to the processes' base memory that pods with too low a memory request
-    deserve no warning."""
+    """Whether the model adds so little to the base memory that too low a request deserves no warning."""
 
     @classmethod
     def parse(cls, text: str) -> Self | None:
@@ -99,10 +95,7 @@ class MemoryNeeds(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return text
 
     def manifest_lines(self) -> list[str]:
-        """Return YAML lines for `spec` that request the memory that the aggregator and shards need.
-
-        Each sets the limit too, because a LimitRange's default limit may be below the new request.
-        """
+        """Return YAML lines for `spec`. They set the limit too, as a LimitRange's default may be lower."""
         lines = []
         for role, mebibytes in self.by_role.items():
             memory = f"{{memory: {mebibytes}Mi}}"

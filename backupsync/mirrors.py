@@ -9,16 +9,12 @@ from functools import lru_cache
 from typing import Final
 
 MAX_MIRRORS: Final = 2
-"""The largest number of other parameter server shards whose parameters one shard keeps a copy of. It mirrors
-a second one only if most shards are together on another node."""
+"""The most parts that one shard mirrors. It takes a second only if most shards share another node."""
 
 
 @lru_cache(maxsize=1)
 def choose_mirrors(nodes: tuple[str, ...]) -> tuple[int, ...]:
-    """Return, for each parameter server shard, the index of the shard that keeps a copy of its parameters.
-
-    `nodes` has the node of each shard. Where possible, the two copies are on different nodes.
-    """
+    """Return the index of each shard's mirror, given each shard's node."""
     shards = range(len(nodes))
     mirrors = _in_pairs(len(nodes))
     # First swap mirrors between shards, which keeps one mirror on each.
@@ -36,10 +32,7 @@ def choose_mirrors(nodes: tuple[str, ...]) -> tuple[int, ...]:
 
 
 def _in_pairs(count: int) -> list[int]:
-    """Return the index of each shard's mirror, ignoring nodes: 0 and 1 mirror each other, 2 and 3, etc.
-
-    If `count` is odd, the last three form a ring.
-    """
+    """Pair the shards, ignoring nodes. If `count` is odd, the last three form a ring."""
     paired = count if count % 2 == 0 else max(0, count - 3)
     ring = list(range(paired, count))
     return [*(index ^ 1 for index in range(paired)), *ring[1:], *ring[:1]]

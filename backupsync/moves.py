@@ -14,32 +14,25 @@ from backupsync.rejections import QuotaRefusal
 from backupsync.spec.stragglers import CooldownSpec, StragglerSpec
 
 RUNNING_FACTOR: Final = 2.0
-"""A replacement pod may take this many times as long to start as the job's workers did, because a new node
-has none of the old one's caches."""
+"""A new pod may take this many times the workers' start, because its node has none of their caches."""
 PULL_SECONDS: Final = 1800.0
-"""The minimum time that a replacement pod is given to pull its image and start its container, unless
-`Policy.extends_start` is False. The start time measured for the job's workers may have had a cached image,
-whereas a new GPU node often needs ten minutes to pull one."""
+"""The least time for a new pod to pull and start. The workers' measured start may have had a cached image,
+whereas a new GPU node often needs ten minutes to pull one.
+"""
 SCHEDULING_SECONDS: Final = 30.0
-"""When a DDP job restarts and one of its pods should change nodes, how long the restart waits for the
-scheduler to place or reject the new pod. After that, the old pod stays."""
+"""How long a DDP restart waits for the scheduler to place or reject a new pod. Then the old one stays."""
 ROOM_SECONDS: Final = 10.0
-"""When a parameter server shard tries to follow a worker to another node, how long its new pod may be
-rejected or unschedulable before the try is given up. A ResourceQuota still counts a pod for a moment after it
-has gone."""
+"""How long a following shard may find no room. A ResourceQuota still counts a pod just after it has gone."""
 NOTICE_RETRY_SECONDS: Final = 15.0
-"""The first pause before trying again to move a pod off a node that has a termination notice. It is short
-because a spot instance gives only two minutes' notice."""
+"""The first backoff after a termination notice. A spot instance gives only two minutes."""
 RETRY_SECONDS: Final = 60.0
-"""The first pause before trying again to replace a slow pod. It is short because an autoscaler may just have
-added a node for the previous try's pod."""
+"""The first backoff for a slow pod. An autoscaler may just have added a node for the previous try."""
 MAX_RETRY_SECONDS: Final = 480.0
-"""The longest pause between two tries to start a replacement pod; the pause doubles up to this. Cluster
-Autoscaler removes a node after ten empty minutes, so one that came too late for a try is still there for the
-next."""
+"""The longest backoff. Cluster Autoscaler removes a node after ten empty minutes, so one that came too late
+for a try is still there for the next.
+"""
 _MAX_DOUBLINGS: Final = 32
-"""The most doublings of a backoff. Every cap is reached sooner. Without a limit, the power would overflow
-after about 1,000 tries."""
+"""Every cap is reached sooner. Without a limit, the power would overflow after about 1,000 tries."""
 _SEE_FIELD: Final = " (see spec.stragglers.surge.pendingSeconds)"
 
 
@@ -47,28 +40,23 @@ class Cause(Enum):
     """Why a pod is replaced by a new one that starts beside it and then takes over."""
 
     TERMINATING = auto()
-    """The pod is a parameter server shard that is being deleted. It holds its parameters and optimizer state
-    until a successor has received them."""
+    """The pod is a shard that is being deleted, and holds its state until a successor has it."""
     NOTICE = auto()
     """The pod's node is about to be removed."""
     RESTART = auto()
-    """The ranks of a DDP job restart anyway, and the pod should leave its node, because it crashes repeatedly
-    or the node has a termination notice."""
+    """A DDP job restarts anyway, and the pod crashes repeatedly or its node has a termination notice."""
     SLOW = auto()
     SLOW_BY_THRESHOLD = auto()
-    """The pod is a worker that is replaced under the Threshold rule, because its step time has stayed above a
-    fixed multiple of its peers'."""
+    """The pod is a worker that is replaced under the rule Threshold."""
     FOLLOWS_WORKER = auto()
-    """The pod is a parameter server shard that shared a node with a worker, and follows that worker to its
-    new node."""
+    """The pod is a shard that follows a worker to its new node."""
 
 
 class Stage(Enum):
     """How far a replacement pod has got on its way from being requested to taking over."""
 
     REQUESTED = auto()
-    """The replacement pod was requested, and has been neither rejected, scheduled nor found unschedulable
-    yet."""
+    """The pod has been neither rejected, scheduled nor found unschedulable yet."""
     REFUSED = auto()
     """The API server has rejected the request to create the replacement pod."""
     UNSCHEDULED = auto()
@@ -76,7 +64,6 @@ class Stage(Enum):
     STARTING = auto()
     """The replacement pod has a node, and pulls its image or runs its init containers."""
     LOADING = auto()
-    """The replacement pod is running, and prepares to take over, for example by loading the program."""
     READY = auto()
     BROKEN = auto()
     """The replacement pod has failed, and will never take over from the old one."""
@@ -91,16 +78,12 @@ class NewPod(NamedTuple):
     """A pod that is to take over from an old one, or a sleeping pod that reserves room on a node for it."""
 
     name: str
-    """How messages to the user refer to the pod."""
     stage: Stage
     detail: str = ""
-    """Text for messages. Before the pod runs, it says why the pod has not started. If the pod is loading or
-    broken, it is a phrase that follows the pod's name, such as "did not become ready"."""
+    """Why the pod has not started or, once it runs, a phrase such as "did not become ready"."""
     running_since: float | None = None
-    """Since when the replacement pod has been running, or None if that is unknown. If known, its time limit
-    for loading the program counts from then."""
+    """If this is known, the time limit for loading the program counts from it."""
     quota: QuotaRefusal | None = None
-    """The details of the refusal if a ResourceQuota has refused the pod; else None."""
 
 
 class Move(NamedTuple):
@@ -110,19 +93,15 @@ class Move(NamedTuple):
     pods: Sequence[NewPod]
     since: float
     obstacle: str = ""
-    """Why replacing the old pods has become pointless, so that the new ones are withdrawn; empty if it has
-    not."""
+    """Why the move has become pointless, so that the new pods are withdrawn."""
     yields_to: str = ""
-    """A message that names a more important pod that finds no room in the cluster; empty if there is none.
-    The replacement pods may be withdrawn to make room for it."""
+    """A message that names a more important pod that finds no room, and for which they may be withdrawn."""
     can_take_over: bool = True
     """Whether the old pods could stop now without losing training progress."""
     is_paused: bool = False
-    """Whether the replacement pods cannot show their progress at the moment, and therefore do not time
-    out."""
+    """Whether the new pods cannot show their progress at the moment, and therefore do not time out."""
     waits_if_refused: bool = True
-    """Whether to keep waiting for a replacement pod that the API server has rejected, while its creation is
-    retried. If False, a rejection withdraws the replacement pods at once."""
+    """Whether to keep waiting for a pod that the API server has rejected, while that is retried."""
 
 
 class Timing(NamedTuple):
@@ -156,38 +135,29 @@ class Backoff(NamedTuple):
         return 0.0 if doublings < 0 else min(self.longest_seconds, self.first_seconds * 2.0**doublings)
 
     def after_pause(self, seconds: float) -> float:
-        """Return the pause that follows one of `seconds`: twice as long, up to `longest_seconds`.
-
-        If `seconds` is 0, there was no pause yet, and the result is `first_seconds`.
-        """
+        """Return the pause that follows one of `seconds`, which is 0 if there was none yet."""
         return min(self.longest_seconds, 2 * seconds or self.first_seconds)
 
 
 RESTART_BACKOFF: Final = Backoff(0.5, 60.0, immediate_retries=1)
-"""The backoff of a replica that has failed. It restarts at once after a single failure, which need not
-repeat."""
+"""A failed replica restarts at once after a single failure, which need not repeat."""
 
 
 class Policy(NamedTuple):
     """The retries and time limits for replacing a pod. Each `Cause` of a replacement has its own."""
 
     backoff: Backoff = Backoff(0.0)
-    """The pause between two tries to replace a pod. The default is no pause, for cases in which the code that
-    asks for the replacement decides whether to try again."""
+    """The default is no pause, for callers that decide themselves whether to try again."""
     yields: bool = True
     """Whether a replacement pod is withdrawn if a pod that training needs finds no room in the cluster."""
     uses_budget: Literal["never", "if scheduled", "always"] = "never"
-    """When a failed try to replace a pod counts against `stragglers.budget`. "if scheduled" exempts a try
-    whose new pod found no node, which has cost the job nothing."""
+    """When a failed try counts against `stragglers.budget`. One without a node has cost nothing."""
     without_room_seconds: float | None = None
-    """How long a replacement pod may stay rejected by the API server or unschedulable before it is withdrawn;
-    None for the job's `pendingSeconds`."""
+    """How long a new pod may stay rejected or unschedulable; None for the job's `pendingSeconds`."""
     requested_seconds: float | None = None
-    """How long a replacement pod may wait to be rejected, scheduled or found unschedulable before it is
-    withdrawn; None for the job's `pendingSeconds`."""
+    """How long it may stay in the stage REQUESTED; None for the job's `pendingSeconds`."""
     extends_start: bool = True
-    """Whether a replacement pod that has a node gets extra time to pull its image and start. If False, it
-    gets only the job's `pendingSeconds`."""
+    """Whether a pod that has a node gets more than `pendingSeconds` to pull its image and start."""
 
 
 POLICIES: Final = {
@@ -218,8 +188,7 @@ class Withdraw(NamedTuple):
     why: str
     uses_budget: bool
     pod: NewPod | None = None
-    """The replacement pod that has failed or timed out; None if the replacement is given up for another
-    reason."""
+    """The new pod that has failed or timed out, if that is the reason."""
 
 
 def advance(move: Move, timing: Timing, now: float) -> Wait | TakeOver | Withdraw:
@@ -283,18 +252,13 @@ class BudgetRefusal(NamedTuple):
     used: int
     """The number of recent replacements that count against the limit named in `field`."""
     until: float = math.inf
-    """The Unix time at which the rank's cooldown between replacements ends; infinity if the refusal is due to
-    a used-up budget instead."""
+    """When the rank's cooldown ends; infinity for a used-up budget."""
 
 
 def budget_refusal(
     spec: StragglerSpec, own_moves: Sequence[float], job_moves: int, now: float
 ) -> BudgetRefusal | None:
-    """Return the budget or cooldown that forbids replacing a slow pod now, or None if it is allowed.
-
-    `own_moves` has the times at which its rank was replaced within the budget period, and `job_moves` counts
-    the replacements of all ranks.
-    """
+    """Return what forbids a move now. `own_moves` are the rank's, and `job_moves` counts all ranks'."""
     if len(own_moves) >= spec.budget.per_rank:
         return BudgetRefusal("perRank", len(own_moves))
     if job_moves >= spec.budget.per_job:
@@ -305,8 +269,5 @@ def budget_refusal(
 
 
 def cooldown_after(cooldown: CooldownSpec, steps: int) -> float:
-    """Return the seconds that must pass before a slow rank is restarted or replaced again.
-
-    `steps` is how often that has already happened within the budget period.
-    """
+    """Return the cooldown of a rank that has had `steps` remediations within the budget period."""
     return min(cooldown.maximum_seconds, cooldown.seconds * cooldown.factor ** (steps - 1))

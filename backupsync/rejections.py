@@ -11,8 +11,7 @@ from backupsync.spec.quantities import parse_quantity
 
 EXCEEDED_QUOTA: Final = "exceeded quota"
 _AMOUNTS: Final = re.compile(r"requested: (?P<requested>\S+), used: (?P<used>\S+), limited: (?P<limited>\S+)")
-"""Matches the requested, used and limited amounts in the API server's "exceeded quota" message, each in the
-form `limits.cpu=2,pods=1`."""
+"""The amounts in an "exceeded quota" message, each in the form `limits.cpu=2,pods=1`."""
 _NEEDS_AN_EDIT: Final = re.compile(
     "|".join(
         (
@@ -35,11 +34,9 @@ class QuotaRefusal(NamedTuple):
     """A ResourceQuota's refusal of an object."""
 
     summary: str
-    """The part of the API server's error message that names the ResourceQuota, such as `exceeded quota:
-    team`."""
+    """The part of the message that names the ResourceQuota, such as `exceeded quota: team`."""
     fits_after_deletion: bool
-    """Whether the rejected pod would fit into the ResourceQuota once a pod like it is deleted. It would not
-    if the quota was lowered below what the namespace already uses."""
+    """Whether the pod would fit once one like it is deleted, which it would not under a lowered quota."""
     can_never_fit: bool
     """Whether the object alone needs more than the quota allows for the whole namespace."""
 
@@ -78,7 +75,6 @@ def needs_an_edit(message: str) -> bool:
 
 
 def _exceeds_limit(message: str, amount: Literal["requested", "used"]) -> bool:
-    """Whether the requested or the used amount in an "exceeded quota" message alone is above the quota."""
     amounts = _AMOUNTS.search(message)
     if amounts is None:
         return False

@@ -13,11 +13,9 @@ from backupsync.spec.aggregation import MAX_SHARDS
 from backupsync.trace import Traffic
 
 MIN_PART_BYTES: Final = 128 * 1024
-"""The fewest bytes of a gradient per shard for which more shards are recommended. Below it, latency matters
-more than bandwidth."""
+"""With fewer bytes of a gradient per shard, latency matters more than bandwidth."""
 _EQUAL_TIME_RATIO: Final = 1.05
-"""A number of shards counts as being as fast as the best one if its predicted iteration time is at most this
-many times the shortest."""
+"""A number of shards is as good as the best if its iteration time is within this factor."""
 
 
 class ShardCount(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -47,8 +45,7 @@ class ShardAdvice(Struct, frozen=True, kw_only=True, rename="camel"):
 def link_load(machines: int, shards: int, *, dedicated: bool = False) -> float:
     """Return the traffic per iteration on the busiest link, in units of one gradient plus the parameters.
 
-    Each of the `machines` runs one worker. Several `shards` run on those machines too, unless they have
-    `dedicated` ones. A single parameter server is assumed to have its own.
+    Several `shards` share the workers' machines unless they are `dedicated`. A single server has its own.
     """
     if shards == 1 or dedicated:
         return max(1.0, machines / shards)
@@ -64,20 +61,14 @@ class ExchangeModel(Struct, frozen=True, kw_only=True):
     copy_seconds: float
     """Time that a link needs for one gradient and one copy of the parameters."""
     update_seconds: float = 0.0
-    """The time that a single process needs to average the gradients and step the optimizer for the whole
-    model."""
+    """The time that a single process needs to average the gradients and step the whole model."""
     dedicated: bool = False
 
     @classmethod
     def of_link(
         cls, traffic: Traffic, machines: int, gigabits: float, update: float, *, dedicated: bool = False
     ) -> "ExchangeModel":
-        """Build the timing model from the bytes per iteration in `traffic` and a link speed in Gbit/s.
-
-        `machines` is the number of worker machines, and `dedicated` says that shards have their own. `update`
-        is the seconds of the aggregator's optimizer step, and is ignored if it was measured with several
-        shards.
-        """
+        """Build the model from a link speed in Gbit/s. `update` is the seconds of the optimizer step."""
         return cls(
             traffic=traffic,
             machines=machines,
@@ -90,13 +81,8 @@ class ExchangeModel(Struct, frozen=True, kw_only=True):
     def of_measurement(
         cls, traffic: Traffic, machines: int, exchange: float, update: float, *, dedicated: bool = False
     ) -> "ExchangeModel":
-        """Build the timing model from the measured seconds of one exchange of gradients and parameters.
-
-        `exchange` was measured with `traffic.shards` shards, and includes `update`, the aggregator's
-        optimizer step. Shards step while the workers wait for the parameters, so their update time counts as
-        transfer time. `machines` is the number of worker machines, and `dedicated` says that shards have
-        their own.
-        """
+        """Build the model from the measured seconds of one `exchange`, which include those of `update`."""
+        # Shards step while the workers wait for the parameters, so their update counts as transfer.
         update = min(update, exchange) if traffic.shards == 1 else 0.0
         return cls(
             traffic=traffic,
@@ -108,11 +94,7 @@ class ExchangeModel(Struct, frozen=True, kw_only=True):
 
     @property
     def useful_shards(self) -> tuple[int, ...]:
-        """The shard counts worth comparing, in ascending order: a maximum, and the powers of two below it.
-
-        The maximum is at least 1. Above that, it is limited by the number of worker machines, by
-        `MAX_SHARDS`, and by leaving each shard `MIN_PART_BYTES` of a gradient.
-        """
+        """The shard counts worth comparing, in ascending order: a maximum, and the powers of two below it."""
         most = max(1, min(self.machines, MAX_SHARDS, self.traffic.gradient_bytes // MIN_PART_BYTES))
         return (*(2**power for power in range((most - 1).bit_length())), most)
 
@@ -122,11 +104,10 @@ class ExchangeModel(Struct, frozen=True, kw_only=True):
         return load * self.copy_seconds + self.update_seconds / shards
 
     def advise(self, working: float, shortest_working: float = math.inf) -> ShardAdvice:
-        """Recommend a number of shards: the current one if it is about as fast as the best.
+        """Recommend the current number of shards if it is about as fast as the best, or else the lowest that
+        is.
 
-        Otherwise it is the lowest number that is about as fast as the best. Workers compute for `working`
-        seconds per iteration. If that is going to fall to `shortest_working`, the number is chosen for the
-        shorter time.
+        Workers compute for `working` seconds per iteration, which may be going to fall to `shortest_working`.
         """
 
         def count(shards: int) -> ShardCount:

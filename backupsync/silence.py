@@ -11,17 +11,11 @@ class SilenceTimer:
 
     def __init__(self, now: float = 0.0) -> None:
         self.seconds = 0.0
-        """The seconds for which the peer has been silent since the last reset, without this process's own
-        pauses."""
+        """The silence since the last reset, without this process's own pauses."""
         self.checked_at = now
-        """The time up to which the peer's silence has been counted."""
 
     def advance(self, now: float, longest_gap: float) -> float:
-        """Add the time since the last call to the peer's silence, and return the seconds that were added.
-
-        At most `longest_gap` seconds are added, because a longer gap means that this process itself was
-        paused.
-        """
+        """Add the time since the last call, but at most `longest_gap`, and return what was added."""
         gap = max(0.0, now - self.checked_at)
         counted_seconds = min(gap, longest_gap)
         self.seconds += counted_seconds

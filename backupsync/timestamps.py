@@ -6,8 +6,7 @@ from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 from msgspec import Struct, structs
 
 Timestamp = Annotated[float, "Unix time"]
-"""A Unix time in a job's stored state, from which a backoff, a deadline or a budget period counts. 0 means
-never. `shift_back` adjusts all fields of this type if the clock was set back."""
+"""A stored Unix time from which a timer counts, and which `shift_back` adjusts. 0 means never."""
 _Stored = TypeVar("_Stored", bound=Struct)
 
 

@@ -28,8 +28,7 @@ _MORE_FOLLOWS: Final = int(zmq.DONTWAIT | zmq.SNDMORE)
 _HANDSHAKE_FAILED: Final = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 _NEVER_MS: Final = 24 * 60 * 60 * 1000
 SLICE: Final = 0.1
-"""The longest single poll of a connection, in seconds. A poll holds the connection's lock, so it must be
-short to let signals and heartbeats through."""
+"""The longest poll in seconds. It holds the connection's lock, which signals and heartbeats need."""
 M = TypeVar("M")
 
 
@@ -67,15 +66,12 @@ class Link(Generic[M]):
         self._lock = threading.RLock()
         self._max_payload = max_payload
         self._ending: str | None = None
-        """Why the connection has ended; None until a disconnect is noticed. Messages that arrived before may
-        still be waiting to be read."""
+        """Why the connection has ended. Messages that arrived before may still be waiting to be read."""
         self._lost: str | None = None
-        """Why the link can no longer be used, as after it was closed, or disconnected with nothing left to
-        read; None while it can."""
+        """Why the link can no longer be used, once it is closed or has nothing left to read."""
         self._timeout = wire.timeout_seconds
         self.last_received = time.monotonic()
-        """The `time.monotonic()` at which the server's last message was read, or else at which the link was
-        created."""
+        """The `time.monotonic()` of the server's last message, or else of the link's creation."""
         self.sent_bytes = 0
         self.received_bytes = 0
         self._socket = context.socket(zmq.DEALER)
@@ -86,8 +82,7 @@ class Link(Generic[M]):
                 self._socket.curve_serverkey = address.server_key
             self._monitor = self._socket.get_monitor_socket(_LOST)
             self.sockets = (self._socket, self._monitor)
-            """The connection's ZeroMQ socket and its monitor socket. One of them is readable when a message
-            or a disconnect is waiting."""
+            """One of these is readable when a message or a disconnect is waiting."""
             self.also_wait_for(())
             self._socket.connect(address.endpoint)
         except BaseException:
@@ -109,11 +104,7 @@ class Link(Generic[M]):
             self.sent_bytes += sum(map(len, frames))
 
     def try_send(self, message: Message) -> bool:
-        """Send `message` without waiting, and return whether it was sent.
-
-        It is not sent if another thread is using the link, the send buffer is full, or the connection is
-        lost.
-        """
+        """Send without waiting. Returns False if the link is in use, full or lost."""
         if not self._lock.acquire(blocking=False):
             return False
         try:
@@ -128,10 +119,7 @@ class Link(Generic[M]):
             self._lock.release()
 
     def receive(self) -> tuple[M, Buffer | None] | None:
-        """Return the next received message and its payload, or None at once if no message is waiting.
-
-        The payload stays valid while it is referenced.
-        """
+        """Return the next message and its payload, which stays valid while it is referenced; or None."""
         with self._lock:
             self._check_open()
             frames = self._receive_frames()
@@ -188,7 +176,6 @@ class Link(Generic[M]):
         return [frame.buffer for frame in frames]
 
     def _read_monitor(self) -> None:
-        """Check the socket monitor for a disconnect."""
         while _readable(self._monitor):
             event, _ = struct.unpack("=HI", self._monitor.recv_multipart()[0])
             if event & _LOST and not self._ending:

@@ -12,9 +12,9 @@ from typing import Final, Generic, TypeVar
 from backupsync.errors import BackupSyncError
 
 LONGEST_DELAY_SECONDS: Final = 120.0
-"""How long a due checkpoint may be postponed while the parameter server shards lack the spare memory to write
-it in the background, as after a shard is lost. Within this time, a lost shard is usually replaced and its
-state is copied to the replacement. `checkpoint.everySeconds` also limits the delay."""
+"""How long a due checkpoint may wait for the shards to have the memory to write it in the background. A lost
+shard is usually replaced within this time.
+"""
 _Result = TypeVar("_Result")
 
 
@@ -38,18 +38,12 @@ _CANCELLATION: ContextVar[Cancellation] = ContextVar("cancellation")
 
 
 def current_cancellation() -> Cancellation:
-    """Return the object with which this thread checks whether its checkpoint write has been cancelled.
-
-    Outside a background write, the result is never cancelled.
-    """
+    """Return this thread's cancellation flag, which is never set outside a background write."""
     return _CANCELLATION.get(Cancellation())
 
 
 class BackgroundWrite(Generic[_Result]):
-    """Writes checkpoint files on a thread of its own, which starts when this object is created.
-
-    Only the thread that created it may call its methods.
-    """
+    """Writes checkpoint files on a thread that starts at once. Only its creator's thread may use it."""
 
     def __init__(self, write: Callable[[], _Result]) -> None:
         self._cancellation = Cancellation()
@@ -64,10 +58,7 @@ class BackgroundWrite(Generic[_Result]):
         return self._ended.is_set()
 
     def cancel(self) -> None:
-        """Ask the checkpoint write to stop before its next chunk of data, and return at once.
-
-        The write may still succeed.
-        """
+        """Ask the write to stop before its next chunk, and return at once. It may still succeed."""
         self._cancellation.is_requested = True
 
     def wait(self) -> None:
@@ -75,10 +66,7 @@ class BackgroundWrite(Generic[_Result]):
         self._ended.wait()
 
     def result(self) -> _Result:
-        """Wait for the checkpoint write, and return the result of the constructor's `write` function.
-
-        Raises that function's error, which may be WriteCancelled.
-        """
+        """Wait for the write, and return its result or raise its error, which may be WriteCancelled."""
         self.wait()
         if not self._results:
             raise self._error

@@ -5,8 +5,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
 PATTERN: Final = r"checkpoint-(\d{8,})-epoch-(\d{8,})(?:-(\d+))?"
-"""Matches the name of a checkpoint directory. The groups are the iteration, the aggregator's epoch (a number
-that rises each time it is replaced) and, if that name was already taken, a counter."""
+"""The groups are the iteration, the aggregator's epoch and, if that name was taken, a counter."""
 UID_PATTERN: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 """Matches a job's UID, after which its directory on a checkpoint volume is named."""
 STATE: Final = "state.safetensors"
@@ -17,52 +16,39 @@ AVERAGED: Final = "model-ema.safetensors"
 BEST: Final = "model-best.safetensors"
 INITIAL: Final = "backupsync-initial.safetensors"
 EVALUATING: Final = "backupsync-evaluating.safetensors"
-"""The file with the parameters of an earlier iteration that were still being evaluated when the newest
-checkpoint was written."""
+"""The parameters that were still being evaluated when the newest checkpoint was written."""
 ITERATION_KEY: Final = "backupsync.iteration"
 """The key in a model file's metadata for the number of updates behind its parameters."""
 BEST_KEY: Final = "backupsync.best"
-"""The key in the best model's metadata for its score and iteration. Stored files have it, so it must not
-change."""
+"""The key in the best model's metadata for its score and iteration. It is stored, and must not change."""
 MODELS: Final = (MODEL, AVERAGED, BEST)
 AGGREGATOR_STATE: Final = "state-aggregator.safetensors"
-"""The aggregator's file in a checkpoint for which the parameter server shards write their own files. It takes
-the place of `state.safetensors`."""
+"""It takes the place of `state.safetensors` in a checkpoint whose shards write their own files."""
 FILE_PATTERN: Final = r"state(-aggregator|-\d{5}-of-\d{5})?\.safetensors|checkpoint\.json|SHA256SUMS"
 """Matches the files of a checkpoint in any format."""
 ORDER: Final = "order"
-"""The key in a checkpoint's saved progress that names the algorithm that shuffles each epoch (an
-`OrderKind`). If it is absent, the algorithm is the one named "list"."""
+"""The key in a checkpoint's progress for its `OrderKind`. If it is absent, that is "list"."""
 GROUPING: Final = "grouping"
-"""The key in a checkpoint's saved progress for how examples of similar length are batched together (the
-manifest's `groupByLength`, as a `LengthGrouping`)."""
+"""The key in a checkpoint's progress for its `LengthGrouping`."""
 CLAIMS: Final = "claims"
 MARKER: Final = ".backupsync-job.json"
-"""The file in which `backupsync run` names the owner of a checkpoint directory, before it deletes an earlier
-run's claims."""
+"""Where `backupsync run` names a checkpoint directory's owner, before it deletes earlier claims."""
 SCRATCH: Final = ".writing-"
 """Prefix of files and directories that are still being written."""
 ABANDONED: Final = "abandoned-"
-"""The prefix that is added to the names of later checkpoints and model files when a job goes back to an
-earlier checkpoint."""
+"""The prefix of the later checkpoints and model files of a job that has gone back to an earlier one."""
 NOT_WRITTEN: Final = "could not be written: "
-"""The words that precede the error in the aggregator's status message if a checkpoint or a model file could
-not be written."""
+"""The words in the aggregator's status message that precede the error of a failed write."""
 _RESUMING: Final = ", resuming "
 
 
 class CheckpointKey(NamedTuple):
-    """Identifies and orders a checkpoint: by the aggregator that wrote it (`epoch`), then by iteration.
-
-    `epoch` rises each time the aggregator is replaced. A later aggregator's checkpoints come last even with a
-    lower iteration, since they descend from earlier ones.
-    """
+    """Orders checkpoints by the aggregator's epoch first, since its own descend from earlier ones'."""
 
     epoch: int
     iteration: int
     again: int = 0
-    """A counter that tells apart checkpoints which one aggregator has written at the same iteration; 0 for
-    the first."""
+    """Tells apart one aggregator's checkpoints of the same iteration; 0 for the first."""
 
     @classmethod
     def of(cls, name: str) -> Self | None:
@@ -80,10 +66,7 @@ class CheckpointKey(NamedTuple):
         return f"{name}-{self.again}" if self.again else name
 
     def with_unused_name(self, taken: Iterable["CheckpointKey"]) -> Self:
-        """Return this key with its counter `again` set so that its directory name is not among `taken`.
-
-        That way, no checkpoint is overwritten.
-        """
+        """Return this key with its counter `again` set so that its directory name is not among `taken`."""
         counters = (key.again for key in taken if (key.epoch, key.iteration) == (self.epoch, self.iteration))
         return self._replace(again=max(counters, default=-1) + 1)
 
@@ -92,8 +75,7 @@ class ClaimOwner(NamedTuple):
     """The job named in a claim file, with which an aggregator takes over a checkpoint directory."""
 
     job: str
-    """The UID of the job whose aggregator has written the claim file to take over the checkpoint
-    directory."""
+    """The UID of the job whose aggregator has written the claim."""
     run: str
     """The UID of the job that began the training. It differs from `job` after `checkpoint.resumeFrom`."""
 
@@ -105,10 +87,7 @@ class ClaimOwner(NamedTuple):
         return cls(job, run or job)
 
     def text(self, host: str) -> str:
-        """Format the `owner` field of a claim file, which says which job writes to a checkpoint directory.
-
-        Its first word must be the job's UID, because every version of BackupSync reads it that way.
-        """
+        """Format a claim's `owner`. Every version takes its first word for the job's UID."""
         resuming = "" if self.run == self.job else f"{_RESUMING}{self.run}"
         return f"{self.job} on {host}{resuming}"
 
@@ -139,53 +118,32 @@ def checkpoint_files(files: Iterable[str], folder: str) -> list[str]:
 
 
 def complete_checkpoints(files: Iterable[str]) -> list[CheckpointKey]:
-    """Return the checkpoints that have their SHA256SUMS file, and are thus complete, newest first.
-
-    `files` are paths relative to the directory that holds the job's checkpoints.
-    """
+    """Return the checkpoints among the relative paths `files` that have their SHA256SUMS, newest first."""
     folders = (file.removesuffix(f"/{SUMS}") for file in files if file.endswith(f"/{SUMS}"))
     return sorted(filter(None, map(CheckpointKey.of, folders)), reverse=True)
 
 
 def claim_file(epoch: int) -> str:
-    """Return the name of the file that an aggregator creates to take over the checkpoint directory.
-
-    `epoch` is the aggregator's attempt number, which rises each time it is replaced.
-    """
+    """Return the name of the file that an aggregator creates to take over the checkpoint directory."""
     return f"epoch-{epoch:08d}.json"
 
 
 def claimed_epochs(names: Iterable[str]) -> list[int]:
-    """Return the epochs of the aggregators that have claimed a checkpoint directory, ascending.
-
-    An epoch is a number that rises each time the aggregator is replaced. They are parsed from the file names
-    `epoch-NNNNNNNN.json` among `names`.
-    """
+    """Return the epochs of the claim files among `names`, ascending."""
     matches = (re.fullmatch(r"epoch-(\d{8,})\.json", name) for name in names)
     return sorted(int(match[1]) for match in matches if match)
 
 
 def highest_claim(names: Iterable[str]) -> int:
-    """Return the epoch of the newest aggregator that has claimed a checkpoint directory, or 0.
-
-    An epoch is a number that rises each time the aggregator is replaced. It is parsed from the file names
-    `epoch-NNNNNNNN.json` among `names`.
-    """
+    """Return the highest epoch of the claim files among `names`, or 0."""
     return max(claimed_epochs(names), default=0)
 
 
 def trace_file(epoch: int) -> str:
-    """Return the name of the trace file that a job's `epoch`-th aggregator writes on a cluster.
-
-    Each replacement of the aggregator starts a new file. Sorted by name, the files form one trace.
-    """
+    """Return the name of an aggregator's trace file on a cluster. Sorted by name, they form one trace."""
     return f"trace-epoch-{epoch:08d}.jsonl"
 
 
 def state_key_prefix(role: str) -> str:
-    """Return the prefix of a tensor's key in a checkpoint, given its `role` in the model's schema.
-
-    A tensor that the forward pass writes ("written") gets "buffer", or "trainable" if it is also trained
-    ("trained-and-written"). Any other role is its own prefix.
-    """
+    """Return the prefix of a tensor's key in a checkpoint, given its `role` in the model's schema."""
     return {"trained-and-written": "trainable", "written": "buffer"}.get(role, role)

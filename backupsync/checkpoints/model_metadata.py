@@ -8,17 +8,14 @@ from backupsync.checkpoints.layout import ITERATION_KEY
 from backupsync.wire.messages import LOCAL_PARAMETER_SUMS, LOCAL_PARAMETERS
 
 SEED_KEY: Final = "backupsync.seed"
-"""The key for the job's `training.seed` in a model file's metadata. Stored files have it, so it must not
-change."""
+"""The key for the job's `training.seed` in a model file. It is stored, and must not change."""
 _FROZEN_KEYS: Final = {
     LOCAL_PARAMETERS: "backupsync.frozenInOrder",
     LOCAL_PARAMETER_SUMS: "backupsync.frozen",
 }
-"""The keys in a model file's metadata for each kind of digest of the frozen parameters, which the file does
-not contain. Stored files have them, so they must not change. Older ones have only the second."""
+"""The stored keys for each kind of digest of the frozen parameters. Older files have only the second."""
 RUN_KEY: Final = "backupsync.run"
-"""The key in a model file's metadata for the UID of the job that began the training. Stored files have it, so
-it must not change. Those of f588b6e8 and earlier lack it."""
+"""The stored key for the UID of the job that began the training. Files up to f588b6e8 lack it."""
 RUN: Final = "run"
 """The key for that UID in a checkpoint's saved progress."""
 

@@ -44,8 +44,7 @@ _TRANSIENT_CLASSES: Final = (
     "TimeoutError",
     "TransientError",
 )
-"""The names of the exception base classes in Python, botocore and aiohttp after which an operation is
-retried. They are matched by name, as these packages are optional."""
+"""The retried exceptions of Python, botocore and aiohttp, by name, as these packages are optional."""
 _Result = TypeVar("_Result")
 _S3: Final = ("s3://", "s3a://")
 _AZURE: Final = ("az://", "abfs://", "abfss://")
@@ -62,8 +61,7 @@ _TRANSIENT_REMEDY: Final = (
 _PART_BYTES: Final = 16 * 2**20
 _PARTS_AT_ONCE: Final = 4
 _AZURE_BLOCKS_AT_ONCE: Final = 8
-"""How many blocks of 4 MiB an upload to Azure holds. adlfs would derive that from the limit on open files,
-and then hold the whole file."""
+"""adlfs would derive this from the limit on open files, and then hold the whole file in 4 MiB blocks."""
 _MOST_PARTS: Final = 10_000
 """S3's limit on the parts of one upload."""
 _VERSION_FIELDS: Final = (
@@ -203,10 +201,7 @@ class ObjectStore:
             raise StoreError(f"{self.label}: cannot be reached: {error}; {_REMEDY}") from error
 
     def names(self, folder: str = "") -> list[str]:
-        """Return the sorted paths of all files under `folder`, relative to the store's URL.
-
-        If the URL is itself a file, the only path is "".
-        """
+        """Return the sorted relative paths of all files under `folder`; only "" if the URL is a file."""
         keys = self._run("cannot be listed", partial(self._find, self._key(folder)))
         return [name[len(self._root) + 1 :] for name in sorted(keys) if not name.endswith("/")]
 
@@ -362,10 +357,7 @@ class ObjectStore:
 
 
 def _is_copied_in_azure(files: Any, target: str) -> bool:
-    """Whether Azure has finished the copy to `target`. Raises TransientError if the copy has failed.
-
-    It asks Azure directly, because the adlfs file system `files` does not pass the status on.
-    """
+    """Ask Azure whether a copy is complete, as adlfs hides that. Raises TransientError if it has failed."""
     from fsspec.asyn import sync  # noqa: PLC0415 -- the operator has none
 
     container, blob, _ = files.split_path(target)

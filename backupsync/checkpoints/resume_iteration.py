@@ -14,11 +14,9 @@ from backupsync.checkpoints.layout import ABANDONED, SUMS, CheckpointKey, checkp
 from backupsync.errors import BackupSyncError, CheckpointError
 
 RECORD_PATTERN: Final = r"backupsync-resumed-\d{8,}\.json"
-"""Matches the name of the file which records that a job has gone back to the checkpoint chosen by
-`checkpoint.resumeIteration`."""
+"""The name of the file which records that a job has gone back to an earlier checkpoint."""
 _MAX_LISTED_ITERATIONS: Final = 100
-"""The most checkpoint iterations that an error about `resumeIteration` offers as alternatives. The error must
-fit into a pod's termination message of 4 kB."""
+"""The error that offers these iterations must fit into a pod's termination message of 4 kB."""
 
 
 class ResumeRecord(Struct, frozen=True, kw_only=True):
@@ -35,22 +33,15 @@ class CheckpointListing(NamedTuple):
     """A job's complete checkpoints. Each list has the newest first."""
 
     current: list[CheckpointKey]
-    """The job's checkpoints, newest first, without those that it has abandoned by going back to an earlier
-    one. The job resumes from the first one that is intact."""
+    """The job resumes from the first of these that is intact."""
     abandoned: list[CheckpointKey]
-    """The checkpoints that the job has left behind by going back to an earlier one, newest first. The job
-    resumes from one of them only if `resumeIteration` names it."""
+    """Those that it has left behind by going back. Only `resumeIteration` can choose one of them."""
     obsolete: list[CheckpointKey]
-    """Checkpoints that the job left behind by going back to an earlier one, and that are due for deletion
-    because it has written a new one since."""
+    """Abandoned ones that are due for deletion, because the job has written a new one since."""
 
     @classmethod
     def of_folders(cls, names: Collection[str]) -> Self:
-        """Classify checkpoint folders by name, ignoring other names.
-
-        Those that the job left behind by going back to an earlier checkpoint are abandoned, or obsolete once
-        it has written a new one. The others are current.
-        """
+        """Classify checkpoint folders by name, ignoring other names."""
         current = _keys(names)
         renamed = _keys(name.removeprefix(ABANDONED) for name in names if name.startswith(ABANDONED))
         abandoned = [key for key in renamed if not current or key > current[0]]
@@ -62,17 +53,11 @@ class CheckpointListing(NamedTuple):
         return cls.of_folders([path.removesuffix(f"/{SUMS}") for path in paths if path.endswith(f"/{SUMS}")])
 
     def at(self, iteration: int) -> list[CheckpointKey]:
-        """Return the checkpoints of this iteration, newest first, including abandoned but not obsolete ones.
-
-        They are those that `checkpoint.resumeIteration` can choose.
-        """
+        """Return the checkpoints of this iteration that `resumeIteration` can choose, newest first."""
         return [key for key in (*self.abandoned, *self.current) if key.iteration == iteration]
 
     def choose(self, iteration: int | None, location: object) -> CheckpointKey:
-        """Return the newest checkpoint of `iteration`, or of all if that is None.
-
-        Raises CheckpointError, which names `location` and lists the iterations that are kept there.
-        """
+        """Return the newest checkpoint of `iteration`, or of all if that is None. Raises CheckpointError."""
         if keys := self.current if iteration is None else self.at(iteration):
             return keys[0]
         if not (self.current or self.abandoned):
@@ -95,10 +80,7 @@ class CheckpointListing(NamedTuple):
         )
 
     def require(self, iteration: int, location: str) -> None:
-        """Raise BackupSyncError unless a current or abandoned checkpoint has this iteration.
-
-        The error names `location`, where the checkpoints are stored, and lists the iterations to choose from.
-        """
+        """Raise BackupSyncError unless a current or abandoned checkpoint has this iteration."""
         if self.at(iteration):
             return
         if not (self.current or self.abandoned):
@@ -109,10 +91,7 @@ class CheckpointListing(NamedTuple):
         )
 
     def remedy(self, iteration: int) -> str:
-        """Return the advice for a `resumeIteration` that names no usable checkpoint.
-
-        It lists the iterations of the other checkpoints that are nearest to `iteration`.
-        """
+        """Return the advice for a `resumeIteration` that names no usable checkpoint."""
         if others := self.others(iteration):
             return f"choose one of {others}, or remove the field to resume from the latest checkpoint"
         return "there is no other checkpoint, so remove the field and start over"
@@ -138,10 +117,7 @@ def no_checkpoints_error(iteration: int) -> BackupSyncError:
 
 
 def already_used(iteration: int, location: str) -> tuple[str, str]:
-    """Return the message and the advice for a `resumeIteration` that the job has already gone back to.
-
-    `location` is where the job's checkpoints are stored, along with the file that records this.
-    """
+    """Return the message and the advice for a `resumeIteration` that the job has already gone back to."""
     fact = (
         f"spec.checkpoint.resumeIteration = {iteration} was already used, so the job continues from its "
         "latest checkpoint"

@@ -10,10 +10,7 @@ WrittenAt = Callable[[CheckpointKey], float | None]
 
 
 class Retention(NamedTuple):
-    """Which checkpoints a job keeps, as set by `checkpoint.keep` and `checkpoint.keepEverySeconds`.
-
-    They are the newest `keep`, and up to `keep` more that are at least `keep_every_seconds` apart, if set.
-    """
+    """Keeps the newest `keep` checkpoints, and up to `keep` more that are `keep_every_seconds` apart."""
 
     keep: int
     keep_every_seconds: float | None = None
@@ -24,20 +21,15 @@ class Retention(NamedTuple):
         return self.keep if self.keep_every_seconds is None else 2 * self.keep
 
     def kept(self, keys: Iterable[CheckpointKey], written_at: WrittenAt) -> set[CheckpointKey]:
-        """Return the checkpoints to keep: the newest `keep`, and up to `keep` more that reach further back.
-
-        The latter are at least `keep_every_seconds` apart, and are kept only if that is set.
-        """
+        """Return the checkpoints to keep."""
         distinct = _distinct(keys)
         return {*distinct[-self.keep :], *self.sparse_series(distinct, written_at)}
 
     def sparse_series(self, keys: Iterable[CheckpointKey], written_at: WrittenAt) -> list[CheckpointKey]:
         """Return up to `keep` checkpoints that are at least `keep_every_seconds` apart, oldest first.
 
-        Starting with the oldest checkpoint, each next one is the first that is at least `keep_every_seconds`
-        later, and the newest `keep` of those are returned. After pruning, the oldest remaining checkpoint is
-        one of them, so the same ones are found again without any stored state. The list is empty if
-        `keep_every_seconds` is None.
+        After pruning, the oldest remaining checkpoint is one of them, so the same ones are found again
+        without any stored state.
         """
         if self.keep_every_seconds is None:
             return []

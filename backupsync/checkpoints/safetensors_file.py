@@ -73,7 +73,6 @@ def read_header(path: Path) -> tuple[dict[str, Tensor], int]:
 
 
 def _metadata(path: Path) -> dict[str, Any]:
-    """Return a file's metadata, which is empty unless it is a readable safetensors file."""
     with suppress(OSError, ValueError, AttributeError, TypeError), path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
         if length <= _LARGEST_HEADER:
@@ -87,10 +86,7 @@ def model_run(path: Path) -> str | None:
 
 
 def model_iteration(path: Path) -> int | None:
-    """Return the training iteration in the metadata of a valid safetensors model file.
-
-    Returns None if there is none, as in a final model that an older version wrote.
-    """
+    """Return the iteration in a model file's metadata; None if an older version has written none."""
     metadata = _metadata(path)
     try:
         return int(
@@ -111,11 +107,8 @@ def extract_model(
 ) -> None:
     """Write the model in a checkpoint's tensor file `state` to `target`, with the names of its `state_dict`.
 
-    `entries` are the checkpoint's descriptions of the model's tensors, such as their names and dtypes.
-    `averaged` takes the moving average of the trainable parameters. `iteration` goes into the new file's
-    metadata, and so does `origin`, with which `load_model` rebuilds frozen parameters that the file lacks.
-
-    Raises CheckpointError if the checkpoint lacks a tensor, or lacks the average that is asked for.
+    `averaged` takes the moving average of the trainable parameters. `iteration` and `origin` go into the
+    metadata. Raises CheckpointError if the checkpoint lacks a tensor, or the average that is asked for.
     """
     tensors, data_offset = read_header(state)
     if averaged and not any(name.startswith("average.") for name in tensors):
@@ -159,10 +152,7 @@ def _copy(source: BinaryIO, target: BinaryIO, tensor: Tensor, dtype: str) -> Non
 
 
 def _rounded(data: bytes, given: str, wanted: str) -> bytes:
-    """Convert raw float32 weights to the model's float16 or bfloat16, rounding as the aggregator does.
-
-    `given` and `wanted` are safetensors dtypes, such as "F32" and "BF16".
-    """
+    """Convert raw "F32" weights to "F16" or "BF16", rounding as the aggregator does."""
     try:
         import numpy as np  # noqa: PLC0415
     except ModuleNotFoundError as error:

@@ -17,16 +17,11 @@ from backupsync.checkpoints.layout import is_checkpoint_file
 
 SHARDED_FORMAT: Final = 2
 KEYED_FORMAT: Final = 3
-"""The checkpoint format number of a job that computes its shuffled data order from a key, instead of
-shuffling a list. The files are laid out as in other jobs. The number keeps out older readers, which would
-continue with another order of examples."""
+"""The format of a job with the keyed order. It keeps out older readers, which would use another order."""
 GROUPED_FORMAT: Final = 4
-"""The checkpoint format number of a job that batches examples of similar length together (`groupByLength`).
-The files are laid out as in other jobs. The number keeps out older readers, which would continue without
-grouping."""
+"""The format of a job with `groupByLength`. It keeps out older readers, which would not group."""
 PROGRAM_STATE_FORMAT: Final = 5
-"""The checkpoint format number of a job whose `loss` changes state outside the model's `state_dict()`. The
-number keeps out older readers, which would take that state for buffers of the model."""
+"""The format of a job with program state. It keeps out older readers, which would take that for buffers."""
 LATER_FORMATS: Final = (KEYED_FORMAT, GROUPED_FORMAT, PROGRAM_STATE_FORMAT)
 """The formats that exist both with and without shards."""
 ELEMENT_BYTES: Final = {
@@ -66,20 +61,14 @@ def is_sharded(document: Mapping[str, Any]) -> bool:
 def in_aligned_order(
     tensors: Mapping[str, _Tensor], element_bytes: Callable[[_Tensor], int]
 ) -> dict[str, _Tensor]:
-    """Put the largest elements first, so that each tensor's offset in a file is a multiple of their size.
-
-    Tensors with equally large elements keep their order.
-    """
+    """Sort stably by element size, largest first, so that each tensor's offset is a multiple of its own."""
     return dict(sorted(tensors.items(), key=lambda item: -element_bytes(item[1])))
 
 
 def safetensors_header(
     tensors: Mapping[str, tuple[str, tuple[int, ...], int]], metadata: Mapping[str, str]
 ) -> bytes:
-    """Return the header of a safetensors file, after which the tensors' bytes must follow in order.
-
-    `tensors` maps each tensor's name to its dtype, shape and size in bytes.
-    """
+    """Return the header for tensors of these dtypes, shapes and sizes, whose bytes must follow in order."""
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
     offset = 0
     for name, (dtype, shape, size) in tensors.items():
@@ -91,10 +80,7 @@ def safetensors_header(
 
 
 def merge_shard_files(folder: Path, document: Mapping[str, Any], target: Path) -> dict[str, Any]:
-    """Merge the shards' files of the checkpoint in `folder` into the new safetensors file `target`.
-
-    `document` is the contents of its `checkpoint.json`. The result is that document in the single-file format
-    1.
+    """Merge the shards' files into `target`, and return the checkpoint's `document` in format 1.
 
     Raises OSError, or ValueError if the document does not match the files.
     """

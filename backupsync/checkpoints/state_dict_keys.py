@@ -45,41 +45,27 @@ class KeyTranslator:
                     self._modules.setdefault(_unwrapped(parts[:end]), parts[:end])
 
     def key(self, saved: str) -> str:
-        """Return the model's `state_dict` key for the key `saved`, allowing for wrappers such as DDP.
-
-        If the model has no such tensor, only the module path is translated, as a load hook may know the old
-        name.
-        """
+        """Translate a key. Of an unknown one only the module is translated, as a load hook may know it."""
         if saved in self._keys:
             return saved
         module, _, name = saved.rpartition(".")
         return self._by_unwrapped.get(unwrapped_key(saved)) or f"{self.module(module)}.{name}".lstrip(".")
 
     def module(self, saved: str) -> str:
-        """Translate a module's dotted path in a saved `state_dict` into its path in the model.
-
-        They differ by wrappers such as DDP's `module`. The root module's path is empty.
-        """
+        """Translate a module's dotted path in a saved `state_dict` into its path in the model."""
         path = _unwrapped(saved.split(".") if saved else ())
         matched = next((end for end in range(len(path), -1, -1) if path[:end] in self._modules), 0)
         return ".".join([*self._modules.get(path[:matched], ()), *path[matched:]])
 
     def translate(self, saved: Mapping[str, T]) -> dict[str, T]:
-        """Return the `state_dict` `saved` with its keys renamed to the model's, as by removing `module.`.
-
-        Keys that would collide after renaming stay as they are.
-        """
+        """Return `saved` with the model's keys. Keys that would collide stay as they are."""
         keys = {key: self.key(key) for key in saved}
         counts = Counter(keys.values())
         return {keys[key] if counts[keys[key]] == 1 else key: value for key, value in saved.items()}
 
 
 def with_tied(tensors: Mapping[str, T], tied: Iterable[Sequence[str]]) -> dict[str, T]:
-    """Return `tensors` with all names of each group of `tied` weights, if it has at least one of them.
-
-    safetensors keeps a tied tensor under one name only. If several names of a group have a value, the last
-    wins, as it does in `load_state_dict`.
-    """
+    """Fill in all names of `tied` weights, of which safetensors keeps one. The last given value wins."""
     filled = dict(tensors)
     for names in tied:
         if given := [name for name in names if name in tensors]:

@@ -1,6 +1,9 @@
 """DDP mode: backup workers for a script that uses `DistributedDataParallel`.
 
-A rank that is late skips its backward pass, and the gradient is the mean of the passes that were computed.
+A rank that is late skips its backward pass, and the gradient is the mean of the passes that were computed. A
+skip is one such pass, and a position is the index of a pass within its iteration. A worker consists of
+`processes` consecutive ranks, its torchrun agent and, if it restarts in place, a supervisor. A route is
+ZeroMQ's identity of a connection.
 """
 
 import os

@@ -18,19 +18,13 @@ from backupsync.spec import SkipPolicy
 from backupsync.wire.ddp_messages import Decision, Done, Pace, Ready
 
 WARM_UP: Final = 2
-"""The number of iterations after the ranks start in which no backward pass is skipped, while their times are
-measured."""
+"""The iterations after a start in which nothing is skipped, while the ranks' times are measured."""
 _GRACE: Final = 0.05
-"""Under the skip policy IterationTime, the shortest time for which a late worker is awaited at a backward
-pass before it may skip it, as a fraction of an iteration."""
+"""Under the policy IterationTime, the shortest wait for a late worker, as a fraction of an iteration."""
 _MAX_GRACE: Final = 2 * TOLERANCE
-"""Under the skip policy IterationTime, the longest time for which a late worker is awaited at a backward pass
-before it may skip it, as a fraction of an iteration. The wait grows with the spread of the first N workers'
-arrival times. It is capped, so that one late worker among them cannot keep an even later one from
-skipping."""
+"""The longest such wait, so that a late worker among the first N cannot keep a later one from skipping."""
 _MAX_OPEN: Final = 4096
-"""The most backward passes that are remembered for iterations which not all ranks have finished. It bounds
-the aggregator's memory."""
+"""The most passes that are remembered for unfinished iterations, which bounds the aggregator's memory."""
 
 
 class Update(NamedTuple):
@@ -39,12 +33,10 @@ class Update(NamedTuple):
     iteration: int
     seconds: float
     saved_seconds: float
-    """The estimated time that skipped backward passes saved in this iteration. With b = 0, the time that one
-    backup worker would have saved."""
+    """The estimated saving of this iteration's skips. With b = 0, that of one backup worker."""
     timeline: Timeline
     skips: Skips
-    """By rank, the indices of the backward passes that were skipped. In a job without backup workers, those
-    that would have been skipped with one."""
+    """With b = 0, the passes that would have been skipped with one backup worker."""
     costs: list[list[float]]
     """By rank, the forward and backward seconds of each micro-batch, scaled to a machine that is not slow."""
 
@@ -59,14 +51,12 @@ class _OpenPass:
     """Tracks which ranks have reached one backward pass of an unfinished iteration, and who may skip it."""
 
     arrived: set[int] = field(default_factory=set)
-    """The ranks that have reached this backward pass."""
     ready_ranks: Counter[int] = field(default_factory=Counter)
     """By worker, how many of its ranks have reached this backward pass."""
     workers_ready_at: list[float] = field(default_factory=list)
     """The times at which workers had all their ranks ready for this backward pass, earliest first."""
     permitted: set[int] = field(default_factory=set)
-    """The workers that have been allowed to skip this backward pass; at most as many as the job has backup
-    workers."""
+    """The workers, at most b, that have been allowed to skip this pass."""
 
 
 class Decider:
@@ -89,17 +79,13 @@ class Decider:
         else:
             self.policy = IterationTime(self.history, workers)
         self.unequal_passes = False
-        """Whether ranks have had different numbers of backward passes in one iteration. From then on, no rank
-        may skip one."""
+        """Whether ranks have had different numbers of passes in one iteration, which ends all skipping."""
         self.unequal_datasets = False
-        """Whether the ranks' samplers divided datasets of different lengths in the last iteration. Each rank
-        then has its own data, and none may skip."""
+        """Whether the samplers divided datasets of different lengths, so that no rank may skip."""
         self._passes: dict[tuple[int, int], _OpenPass] = {}
-        """The backward passes of unfinished iterations, by (iteration, index of the pass in the
-        iteration)."""
+        """The passes of unfinished iterations, by iteration and position."""
         self._deadlines: dict[tuple[int, int], float] = {}
-        """By (iteration, pass index), the time from which ranks that have not reached that backward pass may
-        skip it. Only the policy IterationTime sets these."""
+        """Under the policy IterationTime, from when the ranks that have not reached a pass may skip it."""
         self._work: defaultdict[tuple[int, int], Work] = defaultdict(Work)
         """The forward and backward passes that the ranks have reported, by (iteration, rank)."""
         self._finished_ranks: defaultdict[int, set[int]] = defaultdict(set)
@@ -109,10 +95,7 @@ class Decider:
 
     @property
     def due(self) -> float | None:
-        """The time at which `expire` must next be called to let late ranks skip a backward pass.
-
-        It is on the clock of the `now` arguments, and None if no deadline is pending.
-        """
+        """When `expire` must next be called, on the clock of the `now` arguments."""
         return min(self._deadlines.values(), default=None)
 
     @property
@@ -126,10 +109,7 @@ class Decider:
         return Pace(slow=may_skip and rank in self.policy.asking, has_backups=may_skip)
 
     def on_ready(self, rank: int, ready: Ready, now: float) -> Decision | None:
-        """Record that a rank has reached a backward pass, and decide whether it skips that pass.
-
-        Return the answer to send, or None if the rank has not asked whether to skip (`ready.waits` is false).
-        """
+        """Record that a rank has reached a backward pass, and return the answer if it waits for one."""
         key = (ready.iteration, ready.index)
         worker = rank // self.processes
         arrival = Arrival(ready, now)
@@ -150,10 +130,7 @@ class Decider:
         return Decision(ready.iteration, ready.index, skip=should_skip and self._permit(open_pass, worker))
 
     def expire(self, now: float) -> list[tuple[int, Decision]]:
-        """Let the ranks that are late at time `now` skip their backward pass, for at most b workers.
-
-        Return the messages to send, as (rank, decision) pairs.
-        """
+        """Let the late ranks of at most b workers skip, and return the (rank, decision) pairs to send."""
         permissions = []
         expired = [key for key, deadline in self._deadlines.items() if deadline <= now]
         for iteration, index in expired:
@@ -172,10 +149,7 @@ class Decider:
         return permissions
 
     def on_done(self, rank: int, done: Done, now: float) -> Update | None:
-        """Record that a rank has finished a backward pass.
-
-        Return the iteration's summary if all ranks have now finished it, else None.
-        """
+        """Record a finished pass, and return the iteration's summary once all ranks have ended it."""
         passes = self._work[done.iteration, rank].passes
         passes.append(self.history.add_pass(rank, done))
         del passes[:-_MAX_OPEN]
@@ -186,11 +160,7 @@ class Decider:
         return self._complete(done.iteration, now)
 
     def _on_worker_ready(self, key: tuple[int, int], open_pass: _OpenPass, now: float) -> None:
-        """Record that all ranks of one more worker have reached the backward pass `key`, (iteration, index).
-
-        Once N workers have, this sets the deadline after which the others may skip it. Once all have, it
-        removes that deadline.
-        """
+        """Record that one more worker has reached a pass. The N-th sets the deadline for the others."""
         open_pass.workers_ready_at.append(now)
         ready_workers = len(open_pass.workers_ready_at)
         if ready_workers == self.workers:
@@ -208,10 +178,7 @@ class Decider:
         return worker in open_pass.permitted
 
     def _complete(self, iteration: int, now: float) -> Update:
-        """Record and summarize a DDP iteration that all ranks have reported.
-
-        This also plans which ranks skip a backward pass in the next iteration.
-        """
+        """Summarize an iteration that all ranks have reported, and plan the next one."""
         work = [self._work[iteration, rank] for rank in range(len(self.history.ranks))]
         timeline = Timeline(work)
         last_indexes = {rank_work.passes[-1].done.index for rank_work in work}
@@ -241,7 +208,6 @@ class Decider:
         return Update(iteration, seconds, saved_seconds, timeline, skips, self._costs(work))
 
     def _predicted_skips(self, timeline: Timeline) -> Skips:
-        """Return, by rank, the backward passes that would have been skipped with one backup worker."""
         skips = {}
         for rank, chosen in self.policy.predict(timeline).items():
             passes = timeline.work[rank].passes
@@ -262,7 +228,6 @@ class Decider:
         self.policy.plan()
 
     def _forget(self, iteration: int) -> None:
-        """Discard the ranks' reports and the deadlines for this iteration and all earlier ones."""
         for table in (self._passes, self._deadlines, self._work):
             old_keys = [key for key in table if key[0] <= iteration]
             for key in old_keys:

@@ -18,33 +18,23 @@ from backupsync.waiting.steps import MAX_SIZE_EXPONENT
 from backupsync.wire.ddp_messages import Done, Wait
 
 _MIN_ITERATIONS: Final = 5
-"""The number of iterations that must show waiting, biased skipping or equal losses on all ranks before a
-warning reports it, so that a single event causes none."""
+"""The iterations that must show a problem before it is reported, so that a single event causes no warning."""
 _MIN_ITERATIONS_IF_AMBIGUOUS: Final = 3 * _MIN_ITERATIONS
-"""The number of iterations in which ranks must wait before a warning blames costly batches or an unknown
-cause. Both look like a slow machine at first, and ruling that out takes up to eleven iterations."""
+"""The same for costly batches or an unknown cause. Ruling out a slow machine takes up to eleven."""
 _MIN_WAIT_SECONDS: Final = 0.02
 """The seconds below which the wait of the other ranks for a late one is not worth a warning."""
 _MIN_SHARE: Final = 0.05
-"""The fraction of the training time that the ranks must have waited for one cause before a warning reports
-it."""
+"""The fraction of the training time that one cause of waiting must take to be reported."""
 _MIN_SHARE_OF_ITERATION: Final = 0.1
-"""The fraction of an iteration for which the other ranks must wait for the slowest rank before that counts
-toward a warning. Ranks never arrive exactly together."""
+"""The fraction of an iteration from which a wait counts. Ranks never arrive exactly together."""
 _ONE_WORKERS_SHARE: Final = 0.8
-"""A warning that ranks have waited names a specific worker only if that worker caused more than this fraction
-of the waiting."""
+"""The fraction of the waiting from which a warning names a worker."""
 _EXPLAINED_SHARE: Final = 0.5
-"""A cause, such as late data, is blamed for a rank's delay only if it explains more than this fraction of it,
-and thus more than all other causes together."""
+"""The fraction of a delay from which a cause explains more than all others together."""
 _BIAS_FACTOR: Final = 1.3
-"""A warning about biased training is given only if the mini-batches whose backward pass was skipped differ
-from the others in compute time by more than this factor. The time of a skipped pass is an estimate, so a
-small difference may be its error."""
+"""The least ratio of skipped to computed costs that is a bias. Less may be an error of the estimate."""
 _BIAS_STANDARD_ERRORS: Final = 4
-"""By how many standard errors the mini-batches whose backward pass was skipped must differ from the others in
-compute time for a warning about biased training. It is high because the test is repeated in every iteration
-with a skipped pass, which gives chance many tries."""
+"""The bar is high because the test is repeated in every iteration with a skip."""
 _UNEQUAL: Final = Remark(
     reasons.SKIPPING_UNSAFE,
     "no more backward passes are skipped, because the ranks had different numbers of them in one iteration",
@@ -68,32 +58,21 @@ class Findings:
     """
 
     def __init__(self, same_rank_remedy: str = "", *, only_observes: bool = False) -> None:
-        """Start without any warnings.
-
-        `same_rank_remedy` replaces the default advice for ranks that seem to read the same data. With
-        `only_observes`, the job never skips backward passes, so there are no warnings about waiting that
-        skipping cannot remove.
-        """
+        """With `only_observes`, the job never skips, and waiting that skips cannot remove is not reported."""
         self._only_observes = only_observes
         self._same_rank_remedy = same_rank_remedy or SAME_RANK_REMEDY
         self._has_reported_data = False
         self._seconds = 0.0
         self._waited_milliseconds: defaultdict[str, Counter[int]] = defaultdict(Counter)
-        """For each cause of waiting, identified by its advice text, the milliseconds that the ranks have
-        waited for each worker."""
+        """For each cause, identified by its remedy, how long the ranks have waited for each worker."""
         self._iterations_by_remedy: Counter[str] = Counter()
         self._log_cost_ratios = RunningStats()
-        """Running statistics of log(compute time of the mini-batches whose backward pass was skipped / that
-        of the others), with one sample per iteration that skipped any."""
+        """For each iteration with a skip, the log ratio of skipped to computed mini-batches' cost."""
         self._same_losses: set[float] | None = set()
-        """The loss values of iterations in which all ranks reported the same loss, a sign that they read the
-        same data. None once their losses have differed, or could not be compared."""
+        """The losses that all ranks have had in common; None once they have differed or were unknown."""
 
     def take(self, update: Update, decider: Decider) -> Iterator[Remark]:
-        """Add a completed iteration to the statistics, and yield the warnings that apply after it.
-
-        `decider`, which chooses the backward passes to skip, supplies the job's size and the ranks' history.
-        """
+        """Add a completed iteration to the statistics, and yield the warnings that apply after it."""
         if decider.unequal_passes:
             yield _UNEQUAL
         yield from self._check_same_loss([work.passes[-1].done for work in update.timeline.work])
@@ -148,10 +127,7 @@ class Findings:
             )
 
     def _check_waiting(self, update: Update, decider: Decider) -> Iterator[Remark]:
-        """Yield a warning for each frequent and costly cause for which ranks waited in this iteration.
-
-        `decider`, which chooses the backward passes to skip, tells which ranks are slow and which may skip.
-        """
+        """Yield a warning for each frequent and costly cause for which ranks waited in this iteration."""
         for remedy, cause in self._count_waits(update, decider).items():
             self._iterations_by_remedy[remedy] += 1
             may_be_slow_machine = cause in (_COSTLY, _UNEXPLAINED)
@@ -167,11 +143,7 @@ class Findings:
             yield Remark(cause.reason, fact, remedy)
 
     def _count_waits(self, update: Update, decider: Decider) -> dict[str, Remark]:
-        """Add up, by cause and worker, how long the ranks waited for the last one in this iteration.
-
-        Each collective is counted separately. Returns the warnings that explain these waits, keyed by their
-        advice text.
-        """
+        """Add up the waits in each collective by cause and worker, and return their warnings by remedy."""
         causes: dict[str, Remark] = {}
         if decider.workers <= 1:
             return causes
@@ -197,11 +169,7 @@ def _data_flaw(update: Update, decider: Decider) -> str:
 
 
 def _reference_costs(update: Update) -> Iterator[float]:
-    """Yield, for each skipped backward pass, the compute time to compare its micro-batch with.
-
-    That is the mean time of the ranks that computed the micro-batch with the same index in the iteration.
-    Other indexes are left out, as they may differ in cost.
-    """
+    """Yield for each skip the mean cost of the computed passes at its position, as others may differ."""
     for rank, indexes in update.skips.items():
         for index in indexes:
             computed = [
@@ -213,11 +181,7 @@ def _reference_costs(update: Update) -> Iterator[float]:
 
 
 def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: Wait | None) -> Remark | None:
-    """Return a warning that explains why the other ranks waited for `rank`, or None if none is needed.
-
-    They waited `wait` seconds in the collective `ends_with`, which is None for DDP's all-reduce. The
-    warning's text continues the sentence "the ranks have waited 3 s for worker 1".
-    """
+    """Explain why the others waited for `rank`, in words that continue "the ranks have waited 3 s for"."""
     work = update.timeline.work
     history = decider.history.ranks[rank]
     extra_other_seconds = work[rank].other_seconds - min(other.other_seconds for other in work)
@@ -244,10 +208,7 @@ def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: 
 
 
 def _seconds_explained_by_size(work: list[Work], rank: int) -> float:
-    """Return the most extra time that `rank` can need because its input is larger than the smallest rank's.
-
-    `work` has each rank's input sizes and compute time in one iteration.
-    """
+    """Return the most extra time that `rank` can need because its input is larger than the smallest."""
     sizes = [sum(pass_.done.size for pass_ in other.passes) for other in work]
     size_ratio = sizes[rank] / max(1, min(sizes))
     fastest_seconds = min(other.compute_seconds for other in work)

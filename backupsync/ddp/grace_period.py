@@ -9,26 +9,20 @@ from backupsync import reasons
 from backupsync.reasons import Remark
 
 _STEP_SHARE: Final = 1 / 4
-"""The fraction of the grace period for which a DDP job that is told to stop waits for the current step to end
-before it signals the script. It applies if nothing is known about what the script does on SIGTERM."""
+"""The share of the grace period for the current step, if nothing is known about the script's handler."""
 _STEP_SHARE_IF_SAVING: Final = 2 / 3
-"""With `savesOnSigterm`, the fraction of the grace period for which a DDP job that is told to stop waits for
-the current step to end before it signals the script. Such a script saves between two steps, so a signal in
-the middle of one gains it nothing, and can leave one rank saving while another waits for it in a collective.
-The rest of the period is for a script whose step does not end in time, as in a long evaluation."""
+"""The share with `savesOnSigterm`. Such a script saves between two steps, so an earlier signal gains it
+nothing, and can leave one rank saving while another waits for it. The rest is for a step that does not end in
+time, as in a long evaluation.
+"""
 _JUDGED_ITERATIONS: Final = 5
-"""The number of recent iterations whose median time is compared with the grace period. Five is the fewest
-whose median ignores two long ones, such as an evaluation and the save that follows it."""
+"""Five is the fewest whose median ignores two long iterations, such as an evaluation and its save."""
 _ADVISED_ITERATIONS: Final = 2
-"""The grace period that is advised if the current one is too short, as a multiple of the iteration time. Even
-a step that takes a third longer than usual then ends before the script is signalled."""
+"""The advised grace period in iterations. Even a step that takes a third longer then ends in time."""
 
 
 def step_wait_seconds(grace_seconds: float, *, saves_on_sigterm: bool) -> float:
-    """Return how long a DDP job that is told to stop waits for the current training step to end.
-
-    After that, the ranks get the signal to stop even in the middle of a step.
-    """
+    """Return how long a DDP job that is told to stop waits for the current training step to end."""
     return grace_seconds * (_STEP_SHARE_IF_SAVING if saves_on_sigterm else _STEP_SHARE)
 
 

@@ -10,8 +10,7 @@ from backupsync.wire.ddp_messages import Counts, Position
 Positions = Mapping[int, Position]
 
 _GPU_HAS_ARRIVED: Final = ("all_reduce", "waiting")
-"""The values of `Position.gpu_phase` which show that a rank's GPU has finished computing and has reached the
-collective."""
+"""The values of `Position.gpu_phase` which show that a GPU has reached the collective."""
 _GPU_WORK: Final = {
     "other": "the work before its forward pass",
     "forward": "its forward pass",
@@ -23,8 +22,7 @@ class Cause(NamedTuple):
     """The wording and the advice that messages use for one cause of a hang (a value of `Hang.cause`)."""
 
     state: str
-    """Describes the ranks that the others wait for, in words that follow "rank 3 is", such as "out of
-    data"."""
+    """Words that follow "rank 3 is", such as "out of data"."""
     remedy: str = ""
 
 
@@ -67,15 +65,11 @@ class Verdict(NamedTuple):
     ranks: list[int]
     """The ranks that the others wait for; empty if that cannot be told from where each rank is."""
     has_remedy: bool = True
-    """Whether to show the usual advice for this cause of a hang; False if something else, such as an
-    exception, may have led to it."""
+    """False if something else, such as an exception, may have led to this cause."""
 
 
 def waiting_ranks(positions: Positions) -> dict[int, Position]:
-    """Return the entries of `positions` (where each rank is) for the ranks that wait in a collective.
-
-    Without the flight recorder, a rank also waits if it has started more collectives than another.
-    """
+    """Return the ranks that wait in a collective or, without the flight recorder, are ahead of another."""
     fewest = _extreme(min, positions.values())
     waiting = {}
     for rank, position in positions.items():
@@ -86,10 +80,7 @@ def waiting_ranks(positions: Positions) -> dict[int, Position]:
 
 
 def find_late_ranks(positions: Positions, waiting: Positions) -> Verdict | None:
-    """Return the ranks that have not reached the collective in which the others wait, with the cause.
-
-    Return None if there are no such ranks.
-    """
+    """Return the ranks, if any, that have not reached the collective in which the others wait."""
     groups = {position.group for position in waiting.values()}
     most = _extreme(max, positions.values())
     late = [
@@ -106,10 +97,7 @@ def find_late_ranks(positions: Positions, waiting: Positions) -> Verdict | None:
 
 
 def compare_waiting_ranks(waiting: Positions, counts: Mapping[int, Counts]) -> Verdict:
-    """Diagnose a hang in which every rank waits in a collective, such as a mismatch or a stuck GPU.
-
-    `counts` has each rank's numbers of batches and backward passes.
-    """
+    """Diagnose a hang in which every rank waits in a collective, such as a mismatch or a stuck GPU."""
     conflicts = [groups for groups in _conflicts(waiting) if len(groups) > 1]
     if not conflicts:
         stuck = _ranks_with_stuck_gpus(waiting)
@@ -131,10 +119,7 @@ def compare_waiting_ranks(waiting: Positions, counts: Mapping[int, Counts]) -> V
 
 
 def unfinished_gpu_work(position: Position) -> str:
-    """Name what a rank's GPU must finish before it can join a collective, such as "its forward pass".
-
-    The result is empty if there is nothing.
-    """
+    """Name what a GPU must finish before it can join a collective, if anything, as in "its forward pass"."""
     return _GPU_WORK.get(position.gpu_phase, "")
 
 
@@ -162,11 +147,7 @@ def _extreme(choose: Callable[[int, int], int], positions: Iterable[Position]) -
 
 
 def _is_behind(position: Position, awaited_groups: set[str], most_started: dict[str, int]) -> bool:
-    """Whether the rank at `position`, which is in no collective, may be one that the others wait for.
-
-    `awaited_groups` names the process groups in which they wait, with "" for an unknown one. `most_started`
-    has, by process group, the most collectives that any rank has started.
-    """
+    """Whether a rank that is in no collective may be awaited. The process group "" is an unknown one."""
     if not position.started:  # it has no process group yet
         return True
     if not position.recorded:
@@ -176,10 +157,7 @@ def _is_behind(position: Position, awaited_groups: set[str], most_started: dict[
 
 
 def _had_fewer_batches(ended: list[int], counts: Mapping[int, Counts]) -> bool:
-    """Whether the ranks in `ended`, whose data has run out, fetched fewer batches than some other rank.
-
-    Without counts it returns True, as that is the likeliest case.
-    """
+    """Whether the ranks whose data has `ended` fetched fewer batches. Without counts, that is likeliest."""
     ended_batches = [counts[rank].batches for rank in ended if rank in counts]
     other_batches = [count.batches for rank, count in counts.items() if rank not in ended]
     if not ended_batches or not other_batches:
@@ -188,10 +166,7 @@ def _had_fewer_batches(ended: list[int], counts: Mapping[int, Counts]) -> bool:
 
 
 def _ranks_with_stuck_gpus(waiting: Positions) -> list[int]:
-    """Return the ranks whose GPU is still computing while another GPU has reached the same collective.
-
-    A host queues a collective at once, but its GPU joins it only after all earlier kernels.
-    """
+    """Return the ranks whose GPU still computes, although their host has queued the same collective."""
     if not are_in_one_collective(waiting.values()):
         return []
     if not any(position.gpu_phase in _GPU_HAS_ARRIVED for position in waiting.values()):
@@ -200,10 +175,7 @@ def _ranks_with_stuck_gpus(waiting: Positions) -> list[int]:
 
 
 def _conflicts(waiting: Positions) -> Iterator[list[list[int]]]:
-    """Yield each set of waiting ranks that should all be in one collective, as a list of groups.
-
-    The ranks of a group are in the same collective, so more than one group means a mismatch.
-    """
+    """Yield each set of ranks that should be in one collective, grouped by the one that they are in."""
     numbered = [rank for rank, position in waiting.items() if position.number is not None]
     for ranks in grouped(numbered, lambda rank: (waiting[rank].group, waiting[rank].number)):
         yield grouped(ranks, lambda rank: waiting[rank].collective)
@@ -219,6 +191,5 @@ def _conflicts(waiting: Positions) -> Iterator[list[list[int]]]:
 
 
 def _waits_for(waiter: Position, other: Position) -> bool:
-    """Whether `other` belongs to the process group that `waiter` waits in, and began fewer collectives."""
     group = waiter.group
     return group in other.started and other.started[group] < waiter.started.get(group, 0)

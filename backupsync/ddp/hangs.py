@@ -24,8 +24,7 @@ from backupsync.waiting.totals import name_ranks
 from backupsync.wire.ddp_messages import IDLE_SECONDS, Counts, Heartbeat, Position
 
 HANG_SECONDS: Final = 60.0
-"""How long a DDP job's ranks must wait for another rank before that counts as a hang. A shorter wait is
-common in a healthy job, as while one rank saves."""
+"""The shortest hang. A shorter wait is common in a healthy job, as while one rank saves."""
 MAY_BE_NORMAL: Final = "this is normal during a long download, compilation, evaluation or save"
 _FORKSERVER_FRAME: Final = "multiprocessing/forkserver.py"
 _NEEDS_MAIN_GUARD: Final = (
@@ -33,33 +32,26 @@ _NEEDS_MAIN_GUARD: Final = (
     '`if __name__ == "__main__":`, or pass multiprocessing_context="fork" to the DataLoader'
 )
 _HANG_ITERATIONS: Final = 10
-"""A wait is reported as a hang only if it lasts this many times as long as an iteration, in addition to
-lasting `HANG_SECONDS`."""
+"""A hang must also last this many iterations."""
 _STANDSTILL_SECONDS: Final = IDLE_SECONDS + 3
-"""The time without progress in any rank after which the job is examined for a hang. By then, every rank that
-can answer has reported where it is."""
+"""When a job without progress is examined. By then, every rank that can answer has said where it is."""
 _UNHEARD_SECONDS: Final = _STANDSTILL_SECONDS - 1
-"""A rank that has sent no heartbeat for this long counts as unresponsive. It is one heartbeat less than
-`_STANDSTILL_SECONDS`, so that a rank that froze just after the last progress already counts when the job is
-first examined for a hang."""
+"""When a rank counts as unresponsive: one heartbeat earlier, so that it does at the first examination."""
 _LONGEST_GAP_SECONDS: Final = 2.0
-"""The most time that one gap between received heartbeats adds to the hang detector's clock. Heartbeats come
-every second, so a longer gap may be a pause of the aggregator itself."""
+"""Heartbeats come every second, so a longer gap may be a pause of the aggregator itself."""
 _MAX_RANKS: Final = 16
 """The most ranks, and the most workers, that a job's status lists as the cause of a hang."""
 _MAX_STACKS: Final = 8
 """The most distinct stack traces that are logged for a hang."""
 _MAX_PLACES: Final = 4
-"""The most groups of ranks that a message about a hang lists. Ranks form a group if they are at the same
-line, or have done the same amount of work."""
+"""The most groups of ranks, at the same line or with the same counts, that a message lists."""
 _MAX_MESSAGE: Final = 1000
 """The longest description of a hang. A job's status allows 1,024 characters."""
 _SAME_COLLECTIVE: Final = (
     "this report cannot tell a fault of the network from a stuck GPU, or from tensors that do not match"
 )
 _COUNTS_MATTER: Final = ("OutOfData", "Exited", "Mismatch", "Unknown")
-"""The causes of a hang whose message includes each rank's numbers of batches and backward passes. With the
-other causes, these differ only because the awaited rank is still in its step."""
+"""The causes whose message has the ranks' counts. With others, these differ only by the current step."""
 
 
 class Note(NamedTuple):
@@ -67,8 +59,7 @@ class Note(NamedTuple):
 
     message: str
     places: frozenset[str]
-    """The distinct descriptions of where the ranks are, such as their source lines. They identify a pause
-    that recurs, such as the evaluation after each epoch, so that it is logged only once."""
+    """The distinct places identify a recurring pause, such as an evaluation, so that it is logged once."""
     unresponsive: list[int]
 
 
@@ -76,26 +67,22 @@ class Note(NamedTuple):
 class _Rank:
     heard_at: float = 0.0
     progress: int = -1
-    """The counter in the rank's last heartbeat that changes when it communicates or finishes a backward pass;
-    negative before the first heartbeat."""
+    """The heartbeat's counter, which changes with any progress; negative before the first."""
     node: str = ""
     position: Position | None = None
     counts: Counts | None = None
     gone: bool = False
     """Whether the rank's script has finished, or its connection has closed."""
     at_exit: Position | None = None
-    """Where the rank is while it waits for the threads and exit functions of its finished script; None until
-    the script has finished."""
+    """Where the rank waits for the threads and exit functions of its finished script."""
 
 
 class HangDetector:
     """Finds out from heartbeats whether a DDP job stands still, and which ranks the others wait for.
 
-    `RankServer` creates one for each start of the ranks, and calls it from a single thread. It does no I/O:
-    it only describes a hang, and the operator or the local runner decides about a restart. A worker consists
-    of `processes` consecutive ranks, and counts as unreachable after `timeout` seconds without a heartbeat.
-    The detector's clock runs only while heartbeats arrive, so an aggregator that was paused or cut off blames
-    nobody.
+    `RankServer` creates one for each start of the ranks. It only describes a hang, and the planner decides
+    about a restart. A worker counts as unreachable after `timeout` seconds without a heartbeat. The clock
+    runs only while heartbeats arrive, so an aggregator that was paused or cut off blames nobody.
     """
 
     def __init__(self, ranks: int, processes: int, timeout: float) -> None:
@@ -103,20 +90,16 @@ class HangDetector:
         self._processes = processes
         self._timeout = timeout
         self._workers_heard_at: dict[int, float] = {}
-        """By worker, when any of its processes last sent a heartbeat. A worker is added at the first
-        heartbeat of its torchrun agent."""
+        """When any process of a worker was last heard, from the first heartbeat of its agent on."""
         self._timer = SilenceTimer()
-        """The detector's clock, which leaves out pauses of the aggregator itself. It is never reset, and all
-        times in this class are its readings."""
+        """It is never reset, and all times in this class are its readings."""
         self._progressed_at = 0.0
         self._nobody_waited_at = 0.0
-        """The last time at which no rank was making progress, but none was waiting for another either. The
-        duration of a hang is never counted from before it."""
+        """The last time at which no rank progressed but none waited either. A hang counts from then."""
         self._missing: list[int] = []
         """The ranks that the others wait for, while the job makes no progress."""
         self._waiting: set[int] = set()
-        """The ranks that were last seen waiting for others. They are tracked here because, without PyTorch's
-        flight recorder, their heartbeats name no collective."""
+        """Without the flight recorder, the heartbeats of waiting ranks name no collective."""
         self._has_trained = False
         self._batches_differ_since: int | None = None
 
@@ -125,10 +108,7 @@ class HangDetector:
         return self._timer.seconds
 
     def on_heartbeat(self, rank: int, beat: Heartbeat, now: float) -> None:
-        """Record from a rank's heartbeat that it is alive, where in its code it is, and any progress.
-
-        `now` is the time of its arrival, in seconds.
-        """
+        """Record from a rank's heartbeat that it is alive, where in its code it is, and any progress."""
         state = self._ranks[rank]
         worker = rank // self._processes
         state.heard_at = self._advance(now)
@@ -147,10 +127,7 @@ class HangDetector:
             state.position = beat.position
 
     def on_heartbeat_at_exit(self, rank: int, beat: Heartbeat, now: float) -> None:
-        """Record the heartbeat of a rank whose script has finished, but whose process has yet to exit.
-
-        `now` is the time of its arrival, in seconds.
-        """
+        """Record the heartbeat of a rank whose script has finished, but whose process has yet to exit."""
         self._ranks[rank].heard_at = self._advance(now)
         self._ranks[rank].at_exit = beat.position
 
@@ -172,10 +149,7 @@ class HangDetector:
             self._batches_differ_since = iteration
 
     def on_stack(self, rank: int, position: Position | None) -> None:
-        """Record where an unresponsive rank is, from the stack that its worker's torchrun agent has read.
-
-        `position` is None once the rank's script has finished.
-        """
+        """Record where an unresponsive rank is, as its agent has read; None once its script has finished."""
         self._ranks[rank].position = position
 
     def on_exit(self, rank: int) -> None:
@@ -192,10 +166,7 @@ class HangDetector:
         return {worker: seconds for worker, seconds in silences.items() if seconds >= self._timeout}
 
     def is_hang(self, standstill: Hang, iteration_seconds: float) -> bool:
-        """Whether a period without progress counts as a hang: it is long, or a worker is unreachable.
-
-        Long means at least `HANG_SECONDS`, and `_HANG_ITERATIONS` times the duration of an iteration.
-        """
+        """Whether a standstill counts as a hang: it is long, or a worker is unreachable."""
         return standstill.seconds >= _patience(iteration_seconds) or standstill.cause == "Silent"
 
     def check_standstill(self) -> Hang | None:
@@ -224,10 +195,7 @@ class HangDetector:
         return self._describe_standstill(verdict, positions, waiting, seconds)
 
     def note(self, iteration_seconds: float) -> Note | None:
-        """Describe where each rank is, if none has made progress for long and none waits for another.
-
-        Return None otherwise. Long means `HANG_SECONDS`, and several times `iteration_seconds`.
-        """
+        """Describe where each rank is, if none has made progress for long and none waits for another."""
         exiting = {}
         for rank in range(len(self._ranks)):
             if position := self._exit_position(rank):
@@ -264,10 +232,7 @@ class HangDetector:
         return "; ".join([*parts, *self._describe_counts()])[:_MAX_MESSAGE]
 
     def stacks(self) -> str:
-        """Return the ranks' stack traces as text: the awaited ranks first, and equal stacks only once.
-
-        At most `_MAX_STACKS` different stacks are included.
-        """
+        """Return the ranks' stack traces as text: the awaited ranks first, and equal stacks only once."""
         positions = {
             rank: self._exit_position(rank) or state.position for rank, state in enumerate(self._ranks)
         }
@@ -302,10 +267,7 @@ class HangDetector:
         return {rank for rank in gone if rank // self._processes not in silent}
 
     def _positions(self) -> dict[int, Position]:
-        """Return, by rank, where in its code it is stuck, or where it last was if it has exited.
-
-        Ranks that are making progress, and unresponsive ones, are left out.
-        """
+        """Return where each rank is stuck or has exited, without those that progress or are unresponsive."""
         exited = self._exited()
         return {
             rank: state.position
@@ -317,11 +279,8 @@ class HangDetector:
         return {rank: state.counts for rank, state in enumerate(self._ranks) if state.counts}
 
     def _find_missing(self, positions: Positions, waiting: Positions) -> Verdict:
-        """Return the ranks that the `waiting` ranks wait for, with the cause.
-
-        A late rank that sends heartbeats is blamed first, because one that sends none may only have lost its
-        connection to the aggregator.
-        """
+        """Return the ranks that the `waiting` ranks wait for, with the cause."""
+        # These come first, as a silent rank may only have lost its connection to the aggregator.
         if late := find_late_ranks(positions, waiting):
             return late
         absent = [rank for rank in range(len(self._ranks)) if rank not in positions]
@@ -390,11 +349,7 @@ class HangDetector:
         ]
 
     def _describe_counts(self) -> list[str]:
-        """Describe how many batches and backward passes the ranks have done; empty if all are equal.
-
-        There is one phrase for each of at most `_MAX_PLACES` groups of ranks with equal counts, the smallest
-        group first. A last phrase says when the counts began to differ, if that is known.
-        """
+        """Describe the ranks' counts, the smallest group first; empty if all are equal."""
         counts = self._counts()
         groups = grouped(counts, counts.__getitem__)
         if len(groups) < 2:
@@ -431,11 +386,7 @@ def describe_place(position: Position) -> str:
 
 
 def _describe_state(state: str, position: Position) -> str:
-    """Return the phrase that says what a rank is doing and where: `state`, followed by its place.
-
-    If the rank is handling an exception, that replaces `state`, as it is the likeliest reason for everything
-    else.
-    """
+    """Say what a rank is doing and where. An exception replaces `state`, as the likeliest reason for it."""
     if position.exception:
         place = describe_place(structs.replace(position, exception=""))
         return f"handling {position.exception}" + (f", now {place}" if place else "")
@@ -444,11 +395,7 @@ def _describe_state(state: str, position: Position) -> str:
 
 
 def _describe_work(counts: Counts, everyone: Collection[Counts]) -> str:
-    """Describe how much work a rank has done, as in "fetched 9 batches and begun 8 backward passes".
-
-    Only counts that differ among all ranks (`everyone`) are mentioned. Batches and backward passes explain
-    each other, so they are given together.
-    """
+    """Describe the counts that differ, as in "fetched 9 batches and begun 8 backward passes"."""
     parts = []
     if len({(count.batches, count.backward_passes) for count in everyone}) > 1:
         if any(count.batches for count in everyone):

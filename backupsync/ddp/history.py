@@ -16,61 +16,49 @@ from backupsync.wire.ddp_messages import Done
 WINDOW: Final = 8
 """The number of recent iterations from which it is judged whether skipping backward passes saves time."""
 _LONG_WINDOW: Final = 2 * WINDOW
-"""The number of recent iterations that are kept, to compare ranks on inputs of similar size and to average a
-data loader's stalls."""
+"""The iterations that are kept to compare inputs of similar size, and to average a loader's stalls."""
 _LATENESS_WINDOW: Final = 32
 """The number of recent iterations from which it is estimated how often a healthy rank is late by chance."""
 _MEDIAN_OF: Final = 3
-"""How many recent values of a measured time are kept for taking their median. Three is the fewest whose
-median ignores one outlier."""
+"""Three is the fewest values whose median ignores one outlier."""
 
 _LATE_FACTOR: Final = 1.1
-"""A rank counts as late in an iteration if its compute time is more than this many times that of other ranks
-with as much input."""
+"""The multiple of other ranks' compute time, on as much input, from which a rank is late."""
 _SIMILAR_SIZE: Final = 0.95
-"""When ranks' step times are compared, another rank's input counts as equally large if it has at least this
-fraction of the size. Otherwise, a rank whose input is always slightly the largest could never be compared."""
+"""Slightly smaller inputs count as equal, or the rank with the largest could never be compared."""
 _MAX_SEARCHED: Final = 256
-"""The limit on how many recorded steps are searched for ones of similar input size to compare a rank's step
-with. It bounds the work in a large job."""
+"""How many steps are searched for inputs of similar size, which bounds the work in a large job."""
 _MAX_PEERS: Final = 15
-"""The most steps of other ranks that a rank's step time is compared with. They are taken in order of input
-size, starting at the rank's own, so more would include much larger inputs and hide its slowness."""
+"""The most steps to compare with. More would include much larger inputs, and hide a rank's slowness."""
 _SHORTEST_SECONDS: Final = 1e-9
 """The lower bound of a reported time that is used as a divisor, which prevents a division by zero."""
 
 _LATE_IF_SLOW: Final = 0.95
 _ON_TIME_IF_SLOW: Final = 0.05
-"""The assumed probability that a slow machine is nevertheless on time in an iteration, as with a cheap batch.
-The test for slow machines uses it, with its complement `_LATE_IF_SLOW`."""
+"""The assumed probability that a slow machine is on time, as with a cheap batch."""
 _MIN_CHANCE: Final = 0.1
-"""In the test for slow machines, the lower bound of the estimated probability that a healthy machine is late
-in an iteration. If that were near zero, one late iteration would prove a machine slow."""
+"""The least probability that a healthy machine is late. Near zero, one late iteration would be proof."""
 _MAX_CHANCE: Final = 0.5
-"""In the test for slow machines, the upper bound of the estimated probability that a healthy machine is late
-in an iteration. If healthy machines were late about as often as slow ones, lateness would be no evidence at
-all."""
+"""The highest one. If healthy machines were late as often as slow ones, lateness would be no evidence."""
 _SLOW_EVIDENCE: Final = 6.5
-"""The log-likelihood ratio from which a machine counts as slow. Reaching it takes three late iterations in a
-row if healthy machines are rarely late (`_MIN_CHANCE`), and eleven if they often are (`_MAX_CHANCE`)."""
+"""The log-likelihood ratio of a slow machine. It takes three late iterations in a row at `_MIN_CHANCE`, and
+eleven at `_MAX_CHANCE`.
+"""
 _MAX_EVIDENCE: Final = _SLOW_EVIDENCE + 2.7
-"""The cap on the log-likelihood ratio that a machine is slow, so that a recovery shows at once. After one
-iteration on time it no longer counts as slow, or after two if the other ranks are late more than a quarter of
-the time."""
+"""The cap lets a recovery show after one iteration on time, or two if the others are often late."""
 
 _FIRST_RECHECK: Final = 2
-"""After this many skipped backward passes in a row, a rank that was slow only in backward computes one, to
-see whether it has recovered. The number doubles each time, because all ranks wait for that pass if it has
-not."""
+"""After this many skips in a row, a rank that was slow only in backward computes one to see if it has
+recovered. The number doubles each time, because all ranks wait for that pass if it has not.
+"""
 _LAST_RECHECK: Final = 32
-"""The most backward passes that a rank that is slow only in backward skips in a row before it computes one to
-be measured again. The interval stops doubling here, so that a recovery is still noticed in a long job."""
+"""The doubling stops here, so that a recovery is still noticed in a long job."""
 _ALL_REDUCE_NOISE: Final = 0.02
-"""The fraction of an iteration by which the all-reduce may take longer than usual before the delay is blamed
-on a rank that skipped its backward pass."""
+"""The fraction of an iteration from which a longer all-reduce is blamed on a skip."""
 _FORGET_ITERATIONS: Final = 200
-"""After this many iterations without a skipped backward pass, the estimated overhead of a skip is reset to
-zero. Only a skip measures that overhead, so one high value would otherwise prevent all further skips."""
+"""After this many iterations without a skip, its estimated overhead is reset. Only a skip measures that, so
+one high value would otherwise prevent all further skips.
+"""
 
 
 def _zeros(count: int) -> deque[float]:
@@ -86,25 +74,18 @@ class RankHistory:
     ratios: deque[float] = field(default_factory=lambda: deque(maxlen=_MEDIAN_OF))
     """The rank's backward time divided by its forward time, in its last few passes that were not skipped."""
     skip_seconds: deque[float] = field(default_factory=lambda: _zeros(_MEDIAN_OF))
-    """The seconds that the rank's last few skipped backward passes still took, which is the overhead of
-    skipping one."""
+    """What the rank's last few skips still took."""
     skipped_in_a_row: int = 0
     recheck: int = _FIRST_RECHECK
-    """After how many skipped backward passes in a row the rank is assumed to have recovered, so that it
-    computes one and is measured again."""
+    """After how many skips in a row the rank is assumed to have recovered, and is measured again."""
     usual_other: deque[float] = field(default_factory=lambda: _zeros(_MEDIAN_OF))
-    """The seconds by which the rank's time outside forward and backward, such as data loading, exceeded the
-    median of all ranks. It covers the last few iterations before which this rank had not skipped a backward
-    pass."""
+    """By how much its time outside the passes exceeded the median, in iterations that followed no skip."""
     extra_other: deque[float] = field(default_factory=lambda: deque(maxlen=_LONG_WINDOW))
-    """For each recent iteration after the rank skipped a backward pass, the extra seconds that it then spent
-    outside forward and backward, as when its data loader cannot keep up."""
+    """How much more that was after a skip, as when its data loader cannot keep up."""
     late: deque[bool] = field(default_factory=lambda: deque(maxlen=_LATENESS_WINDOW))
-    """For each recent iteration, whether the rank was late in it while not counting as a slow machine. This
-    shows how often healthy ranks are late by chance."""
+    """Whether it was late without counting as slow, which shows how often that happens by chance."""
     factors: deque[float] = field(default_factory=lambda: deque(maxlen=WINDOW))
-    """The rank's compute time divided by that of other ranks with similar inputs, in each recent iteration
-    since it began to be late."""
+    """Its compute time over other ranks' on similar inputs, since it began to be late."""
     evidence: float = 0.0
     """The log-likelihood ratio that the rank's machine is slow, rather than late by chance."""
 
@@ -130,19 +111,13 @@ class RankHistory:
 
     @property
     def loader_wait(self) -> float:
-        """The mean extra seconds that the rank waits for its data loader after skipping a backward pass.
-
-        If the loader cannot keep up, this reduces the time that skipping saves.
-        """
+        """The mean extra seconds that the rank waits for its data loader after a skip."""
         earlier = list(self.extra_other)[:-1]  # the latest may have been the wait for the next batch
         without_longest = sorted(earlier)[:-1]  # the longest may have been a checkpoint
         return fmean(without_longest or [0.0])
 
     def judge(self, factor: float, chance: float) -> None:
-        """Update the CUSUM test of whether this rank's machine is slow, or only late by chance.
-
-        `factor` is its time over that of other machines, and `chance` is how often those are late.
-        """
+        """Update the CUSUM test with the rank's time over others', which are late with `chance`."""
         is_late = factor > _LATE_FACTOR
         self.late.append(is_late and not self.is_slow)
         likelihood_ratio = _LATE_IF_SLOW / chance if is_late else _ON_TIME_IF_SLOW / (1 - chance)
@@ -154,10 +129,7 @@ class RankHistory:
 
 
 class _Cost(NamedTuple):
-    """One rank's input size and compute time in one iteration.
-
-    Instances sort by input size, and for equal sizes the latest iteration comes first.
-    """
+    """One rank's input size and compute time. They sort by size, and then the latest first."""
 
     size: int
     minus_iteration: int
@@ -176,38 +148,27 @@ class _LongestBackward(NamedTuple):
 
     seconds: float
     size: int
-    """The number of elements in the input tensors of the longest backward pass so far, used to scale its time
-    to other inputs."""
+    """The number of elements in its input, by which its time is scaled to other inputs."""
 
 
 class History:
-    """Estimates the speed of each rank of a DDP job, and the overhead of skipping a backward pass.
-
-    `decisions.py` creates it, and adds each reported pass and each finished iteration. The skip policies
-    decide from it. It does no I/O, and is called on one thread. `processes` is the number of consecutive
-    ranks that share a machine.
-    """
+    """Estimates the speed of each rank of a DDP job and the overhead of a skip, for the policies."""
 
     def __init__(self, ranks: int, processes: int) -> None:
         self.ranks = [RankHistory() for _ in range(ranks)]
         self.processes = processes
         self.timelines: deque[Timeline] = deque(maxlen=_LONG_WINDOW)
-        """The timings of all ranks in each recent iteration, the latest first."""
         self.seconds: deque[float] = deque(maxlen=WINDOW)
-        """How long recent iterations took."""
         self.plain_seconds: deque[float] = deque(maxlen=WINDOW)
         """How long recent iterations would have taken if no rank had skipped a backward pass."""
         self._costs: deque[list[_Cost]] = deque(maxlen=_LONG_WINDOW)
-        """For each recent iteration, the latest first, the input size and compute time of each rank."""
         self._usual_all_reduce: deque[float] = deque(maxlen=_MEDIAN_OF)
-        """The seconds that even the slowest rank waited for the all-reduce, in recent iterations whose last
-        backward pass no rank skipped."""
+        """What even the slowest rank waited for the all-reduce, when no rank skipped the last pass."""
         self._lost_overlap = _zeros(_MEDIAN_OF)
         self._iterations_since_skip = 0
         self._longest = _LongestBackward(0.0, 1)
         self._deficits: defaultdict[int, float] = defaultdict(float)
-        """For each micro-batch index within an iteration, how much weight in the gradient it has lost in
-        total, because its backward pass was skipped more often than those at other indexes."""
+        """By position, the weight in the gradient that it has lost by being skipped more often."""
         self._iterations = 0
         self._previously_skipping = set[int]()
         """The ranks that skipped a backward pass in the previous iteration."""
@@ -219,28 +180,18 @@ class History:
 
     @property
     def lost_overlap(self) -> float:
-        """The extra seconds that DDP's all-reduce takes if a rank skips an iteration's last backward pass.
-
-        The all-reduce normally overlaps with that pass. The value is 0 until it has been measured.
-        """
+        """What the all-reduce takes longer if it cannot overlap the last pass; 0 until it is measured."""
         return median(self._lost_overlap)
 
     def backward_ratio(self, rank: int) -> float:
-        """Return the ratio of backward to forward time with which to estimate the backward passes of `rank`.
-
-        After the rank has skipped several in a row, it is at most the median of all ranks, as the rank may
-        have recovered.
-        """
+        """Return the ratio of backward to forward time. Before a recheck, it is at most the median."""
         history = self.ranks[rank]
         if history.is_due_for_recheck:
             return min(history.ratio, median(other.ratio for other in self.ranks))
         return history.ratio
 
     def add_pass(self, rank: int, done: Done) -> Pass:
-        """Record a rank's report of one forward and backward pass, and return it with two estimates added.
-
-        They are the time of the backward pass if it is computed, and the time that skipping it saves.
-        """
+        """Record a pass, and return it with estimates of its backward time and of what a skip saves."""
         history = self.ranks[rank]
         if done.skipped:
             history.skip_seconds.append(done.backward)
@@ -257,10 +208,7 @@ class History:
         return Pass(done, backward, avoidable)
 
     def add_iteration(self, timeline: Timeline, skips: Skips, seconds: float) -> float:
-        """Record an iteration that took `seconds`; return the seconds that skipping backward passes saved.
-
-        `timeline` has the timings of all ranks, and `skips` the indexes of the passes that each skipped.
-        """
+        """Record an iteration that took `seconds`, and return what its skips saved."""
         lost = self._measure_longer_all_reduce(timeline) + self._measure_longer_loading(timeline, skips)
         saved = max(0.0, timeline.saved(skips) - lost)
         self._iterations += 1
@@ -275,11 +223,7 @@ class History:
         return saved
 
     def add_weights(self, passes: int, skips: Skips) -> None:
-        """Record how an iteration's skipped backward passes shifted the weights of its micro-batches.
-
-        `passes` is the number of micro-batches per rank. A micro-batch index at which more ranks skipped than
-        at others has lost weight in the gradient. `positions` evens that out later.
-        """
+        """Record how an iteration's skips shifted the weights of its positions; see `positions`."""
         computed = []
         for index in range(passes):
             skipping_ranks = sum(index in indexes for indexes in skips.values())
@@ -289,11 +233,10 @@ class History:
             self._deficits[index] += 1 - weight
 
     def positions(self, count: int, candidates: Iterable[int], limit: float) -> list[int]:
-        """Choose up to `count` of the micro-batch indexes `candidates` whose backward pass is to be skipped.
+        """Choose up to `count` of the positions `candidates` to skip, none whose deficit exceeds `limit`.
 
-        Micro-batches at different indexes may have different losses, so they are skipped in turn, which keeps
-        their weights in the gradient equal on average. Unless `count` covers all passes, an index that has
-        already lost more weight than `limit` is not chosen. An index's full weight in one iteration is 1.
+        Positions may have different losses, so they are skipped in turn, which keeps their weights in the
+        gradient equal on average. A position's full weight in one iteration is 1.
         """
         # Among equals, the later pass comes first.
         least_deficit_first = sorted(candidates, key=lambda index: (self._deficits[index], -index))
@@ -303,7 +246,6 @@ class History:
         return [index for index in chosen if self._deficits[index] <= limit]
 
     def _estimate_backward(self, history: RankHistory, done: Done) -> float:
-        """Return the seconds that the skipped backward pass in a rank's report `done` would have taken."""
         estimate = history.ratio * done.forward
         # A long forward pass may have had a pause. So the estimate is limited by the rank's previous pass,
         # or by the longest backward pass so far, scaled to this machine and this input.
@@ -315,7 +257,6 @@ class History:
         return max(done.backward, estimate)
 
     def _learn_backward(self, history: RankHistory, done: Done) -> None:
-        """Update a rank's ratio of backward to forward time from a backward pass that it has computed."""
         if history.is_due_for_recheck:
             history.ratios.clear()
             history.recheck = min(2 * history.recheck, _LAST_RECHECK)
@@ -329,10 +270,7 @@ class History:
             history.extra_other.clear()
 
     def _measure_longer_all_reduce(self, timeline: Timeline) -> float:
-        """Return the extra seconds that all ranks waited for the all-reduce due to skipped backward passes.
-
-        It also updates the estimate `lost_overlap`.
-        """
+        """Return what all ranks waited longer for the all-reduce due to skips, and update `lost_overlap`."""
         last_passes = [work.passes[-1].done for work in timeline.work]
         exposed = min(done.all_reduce for done in last_passes)  # the last rank waits for nobody
         waits_after_skips = [done.all_reduce for done in last_passes if done.skipped]
@@ -349,11 +287,7 @@ class History:
         return 0.0
 
     def _measure_longer_loading(self, timeline: Timeline, skips: Skips) -> float:
-        """Return the extra seconds that slow ranks waited for data because they had skipped backward passes.
-
-        Skipping leaves a data loader less time to prefetch. The result is that of the rank that waited
-        longest.
-        """
+        """Return the longest extra wait for data of a slow rank, whose skip left less time to prefetch."""
         usual = median_low(work.other_seconds for work in timeline.work)
         lost = 0.0
         for rank, (history, work) in enumerate(zip(self.ranks, timeline.work, strict=True)):
@@ -368,10 +302,7 @@ class History:
         return lost
 
     def _judge_speeds(self, timeline: Timeline) -> None:
-        """Update each rank's test for a slow machine with the iteration in `timeline`.
-
-        A rank is compared with other machines on inputs that are as large as its own, or just larger.
-        """
+        """Update each rank's test, against other machines on inputs that are as large or just larger."""
         latest_costs = [self._cost(rank, work.passes) for rank, work in enumerate(timeline.work)]
         self._costs.appendleft(latest_costs)
         pool = sorted(chain.from_iterable(self._costs))
@@ -391,11 +322,7 @@ class History:
             history.judge(factor, min(max(chance, _MIN_CHANCE), _MAX_CHANCE))
 
     def _peers(self, pool: list[_Cost], cost: _Cost, min_size: float, excluded: set[int]) -> list[float]:
-        """Return the compute times of other workers' steps with which the step `cost` can fairly be compared.
-
-        These are the steps in `pool` with the smallest inputs that have at least `min_size` and are about as
-        much work or more. Ranks in `excluded` are left out.
-        """
+        """Return other workers' times on the smallest inputs of at least `min_size` that cover `cost`."""
         other_ranks = len(self.ranks) - self.processes - len(excluded - {cost.rank})
         wanted = min(_MAX_PEERS, max(1, other_ranks))
         worker = cost.rank // self.processes

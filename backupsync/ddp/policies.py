@@ -1,7 +1,4 @@
-"""The two values of `aggregation.skipPolicy`, which choose the backward passes that a rank skips. Pure.
-
-A position is the index of a pass within its iteration. Without gradient accumulation, there is only one.
-"""
+"""The two values of `aggregation.skipPolicy`, which choose the backward passes that a rank skips. Pure."""
 
 import math
 from abc import ABC, abstractmethod
@@ -16,12 +13,11 @@ from backupsync.waiting.time_per_example import MIN_SECONDS, pays
 from backupsync.wire.ddp_messages import Ready
 
 TOLERANCE: Final = 0.1
-"""Under the skip policy IterationTime, the fraction of an iteration by which a rank may finish after the N-th
-fastest worker without skipping a backward pass. N is the number of workers minus the backup workers."""
+"""Under the policy IterationTime, the fraction of an iteration by which a rank may trail the N-th worker."""
 _TOLERATED_EXCESS: Final = 0.25
-"""When several slow ranks skip backward passes, the fraction of a backward pass by which one may finish after
-the slowest, instead of skipping one more. Without it, a rank that is slightly behind would lose a whole
-pass's examples to save almost no time."""
+"""The fraction of a pass by which a slow rank may trail the slowest, instead of skipping one more. It would
+otherwise lose a whole pass's examples to save almost no time.
+"""
 
 
 class Arrival(NamedTuple):
@@ -32,23 +28,17 @@ class Arrival(NamedTuple):
 
 
 class Policy(ABC):
-    """Base class of the policies that choose which backward passes the ranks of a DDP job skip.
-
-    `workers` includes the backup workers. The attribute `backups` is their number, but at least 1: in a job
-    without any, the policy predicts what one would skip.
-    """
+    """Chooses the passes to skip. `workers` is N + b. With b = 0, it predicts what one backup would do."""
 
     pushes: ClassVar[bool] = False
-    """Whether the aggregator sends any late rank a permission to skip its backward pass, without being
-    asked."""
+    """Whether any late rank is sent a permission to skip, without having asked."""
 
     def __init__(self, history: History, workers: int) -> None:
         self.history = history
         self.workers = workers
         self.backups = 1
         self.asking: set[int] = set()
-        """The ranks that are slow, and must ask the aggregator before each backward pass whether to skip
-        it."""
+        """The slow ranks, which must ask before each backward pass whether to skip it."""
         self.latest = [Arrival(Ready(-1, 0, 0.0), 0.0)] * len(history.ranks)
         """By rank, the latest backward pass that it has reached, and when it did."""
 
@@ -62,24 +52,14 @@ class Policy(ABC):
 
     @abstractmethod
     def predict(self, timeline: Timeline) -> Skips:
-        """Return, by rank, the backward passes that one backup worker would have let the ranks skip.
-
-        `timeline` has the times of the iteration that has just ended, in a job without backup workers.
-        """
+        """Return what one backup worker would have let the ranks skip in the iteration `timeline`."""
 
     def part_of_iteration(self, fraction: float) -> float:
-        """Return `fraction` of the shortest recent iteration's time, in seconds, and at least 5 ms.
-
-        The shortest is used because longer ones may include an evaluation.
-        """
+        """Return `fraction` of the shortest recent iteration, as longer ones may include an evaluation."""
         return max(MIN_SECONDS, fraction * min(self.history.seconds, default=0.0))
 
     def positions(self, count: int, candidates: range | list[int]) -> list[int]:
-        """Choose up to `count` of the micro-batch indexes `candidates` whose backward pass is to be skipped.
-
-        The indexes are skipped in turn over the iterations, so that all contribute about equally to the
-        gradients. One that has been left out too much is not chosen, unless all passes are skipped.
-        """
+        """Choose up to `count` of the positions `candidates` to skip; see `History.positions`."""
         return self.history.positions(count, candidates, self.backups / self.workers)
 
     def _worker(self, rank: int) -> int:
@@ -99,10 +79,7 @@ class Throughput(Policy):
         """For each slow rank, the backward passes that it is to skip in the current iteration."""
 
     def plan(self) -> None:
-        """Choose the backward passes that each slow rank skips in the next iteration.
-
-        Their number is the one that would have given the lowest time per example in the last iterations.
-        """
+        """Choose the backward passes that each slow rank skips in the next iteration."""
         all_passes = range(self.history.passes)
         option = self._best_option()
         self._planned = {rank: self.positions(count, all_passes) for rank, count in option.items()}
@@ -117,9 +94,8 @@ class Throughput(Policy):
         return self._planned
 
     def _best_option(self) -> dict[int, int]:
-        """Return how many backward passes per iteration each slow rank should skip; empty if no skip pays.
+        """Return how many passes each slow rank should skip, by replaying recent iterations.
 
-        Recent iterations are replayed with each option, and the one with the lowest time per example wins.
         The latest is left out, because a loop that fetches ahead, as Accelerate's does, has loaded the next
         batch in it.
         """
@@ -145,12 +121,7 @@ class Throughput(Policy):
         return best_option
 
     def _options(self, slow_ranks: list[int], window: list[Timeline]) -> Iterator[dict[int, int]]:
-        """Yield candidate plans, each of which maps slow ranks to the backward passes to skip per iteration.
-
-        `slow_ranks` has the slowest first, and `window` has the recent iterations. The slowest rank skips
-        each possible number of passes. Other slow ranks skip as many as they then need to keep up with it. No
-        plan involves more workers than there are backup workers.
-        """
+        """Yield each number of skips for the slowest rank, with those that the others need to keep up."""
         passes = max((timeline.passes for timeline in window), default=0)
         full_seconds = {}
         avoidable = {}
@@ -175,10 +146,7 @@ class Throughput(Policy):
                 yield option
 
     def _replay(self, option: dict[int, int], window: list[Timeline]) -> tuple[float, float]:
-        """Replay the iterations in `window` as if each rank skipped `option[rank]` backward passes in each.
-
-        Return the mean seconds saved per iteration, and the mean fraction of examples left out.
-        """
+        """Return the mean seconds saved and the mean share left out, had `window` skipped by `option`."""
         savings = []
         shares = []
         for turn, timeline in enumerate(window):
@@ -194,9 +162,8 @@ class Throughput(Policy):
 class IterationTime(Policy):
     """The policy that lets a late rank skip a backward pass whenever that shortens the iteration.
 
-    A rank that was slow in the last iteration asks the aggregator before each pass, and skips it if it would
-    finish well after N other workers, where N is the number of workers minus the backup workers. This covers
-    a slow rank that is on time only because it skipped the earlier micro-batches.
+    A rank that was slow in the last iteration asks before each pass, and skips it if it would finish well
+    after N other workers. This covers a slow rank that is on time only because it skipped earlier passes.
     """
 
     pushes = True
@@ -235,10 +202,7 @@ class IterationTime(Policy):
         return ready.index in self.positions(skip_count, remaining)
 
     def predict(self, timeline: Timeline) -> Skips:
-        """Return, by rank, the backward passes that one backup worker would have let the slowest worker skip.
-
-        They are as many as it needs to finish at about the same time as the second slowest.
-        """
+        """Return the skips with which the slowest worker would have kept up with the second slowest."""
         worker_seconds = self._by_worker([work.full_seconds for work in timeline.work])
         second_slowest = sorted(worker_seconds)[-2]
         limit = second_slowest * (1 + TOLERANCE)
@@ -252,26 +216,17 @@ class IterationTime(Policy):
         return skips
 
     def _latest_tolerated(self, worker_times: list[float]) -> float:
-        """Return the latest time at which a rank may finish without having to skip a backward pass.
-
-        It is the N-th lowest of the workers' finishing times `worker_times`, in seconds, plus `TOLERANCE` of
-        an iteration. N is the number of workers minus the backup workers.
-        """
+        """Return the latest time at which a rank may finish without having to skip."""
         required = self.workers - self.backups
         return sorted(worker_times)[required - 1] + self.part_of_iteration(TOLERANCE)
 
     def _by_worker(self, by_rank: list[float]) -> list[float]:
-        """Return the time of each worker's slowest rank."""
         processes = self.history.processes
         return [max(by_rank[first : first + processes]) for first in range(0, len(by_rank), processes)]
 
 
 def _expected_finish(latest: Arrival, before: Work, iteration: int, now: float) -> float:
-    """Predict when a rank will finish `iteration` if it skips no backward pass, on the clock of `now`.
-
-    `latest` is the last backward pass that it has reached. Its passes are assumed to take as long as in its
-    previous iteration, `before`.
-    """
+    """Predict when a rank finishes `iteration` without a skip, if its passes take as long as `before`."""
     if latest.ready.iteration == iteration:
         index = latest.ready.index
         ready_at = latest.at

@@ -67,22 +67,18 @@ class RankServer:
         self.iteration = iteration
         self.examples = 0
         self.live: dict[int, str] = {}
-        """Maps each worker whose ranks are all connected to the name of its device, which is empty until its
-        first iteration."""
+        """The device of each worker whose ranks are all connected; empty until its first iteration."""
         self.finished: set[int] = set()
         """The ranks whose script has returned."""
         self.uses_ddp = True
         self.ignores_training = False
-        """Whether the ranks' training reports are ignored, because some ranks have not connected. No
-        iteration could complete without them, and they would be blamed for any hang."""
+        """Set if some ranks have not connected. No iteration could complete, and they would be blamed."""
         self._has_trained = False
         self.standstill: Hang | None = None
         self.hang: Hang | None = None
-        """Which ranks wait for which, once the job has made no progress for long enough to report a hang;
-        else None."""
+        """Set once a standstill has lasted long enough to be reported."""
         self.note = ""
-        """A message that says where each rank is, while none makes progress and none waits for another; else
-        empty."""
+        """Where each rank is, while none makes progress and none waits for another."""
         self.supervisors = Supervisors(timeout_seconds)
         self._noted_places: set[frozenset[str]] = set()
         self._log = log
@@ -93,8 +89,7 @@ class RankServer:
         self._agents: dict[bytes, int] = {}
         """Maps the ZeroMQ identity of each torchrun agent's connection to the index of its worker."""
         self._asked_for_stack: set[int] = set()
-        """The unresponsive ranks whose stack has been requested from their torchrun agent since the job last
-        made progress."""
+        """The unresponsive ranks whose stack has been requested since the job last made progress."""
         self.silent: dict[int, float] = {}
         """The workers that have sent no heartbeat within the timeout, each with its seconds of silence."""
         self._auth = Authenticator(wire.RankHello, uid, key, epoch, _MAX_CHALLENGES, self._is_member)
@@ -110,26 +105,20 @@ class RankServer:
         self._routes: dict[int, bytes] = {}
         """The ZeroMQ identity of each connected rank's connection, by rank."""
         self._exiting: dict[bytes, int] = {}
-        """The ranks whose script has returned, by the ZeroMQ identity of their connection. They send
-        heartbeats until their process ends."""
+        """By route, the ranks whose script has returned. They send heartbeats until they exit."""
         self._previous_attempt: set[bytes] = set()
-        """The ZeroMQ identities of the ranks and agents from before the last restart. Their messages are
-        ignored while they finish and save."""
+        """The routes from before the last restart, which are ignored while they finish and save."""
         self._closed_routes: list[bytes] = []
         self._ever_connected: set[int] = set()
         self._paces: dict[int, wire.Pace] = {}
         self._first_warnings: dict[str, Remark] = {}
         self._updated_warnings: dict[str, Remark] = {}
-        """By reason, the latest version of each warning whose numbers have changed since it was written to
-        the trace. They are written again when the script ends."""
+        """The warnings whose numbers have changed, which are written again when the script ends."""
         self._pinged_at = -math.inf
 
     @property
     def due(self) -> float | None:
-        """When to call `tick` next to let late ranks skip a backward pass; None if no decision is pending.
-
-        The time is in seconds, on the clock of the `now` that is passed to `tick`.
-        """
+        """When to call `tick` next to let late ranks skip; None if no decision is pending."""
         return self._decider.due
 
     @property
@@ -167,10 +156,7 @@ class RankServer:
         )
 
     def flush(self, now: float) -> None:
-        """Before the ranks end or restart, add the latest iterations' waiting times and causes to the trace.
-
-        It also reports a hang, or ranks that finished early, if not all ranks have finished.
-        """
+        """Before the ranks end or restart, record the latest waiting, and any hang or early finish."""
         self._record_waiting(now)
         if self.standstill and len(self.finished) < len(self._attempts) * self._processes:
             self._log_hang(self.standstill)
@@ -178,11 +164,7 @@ class RankServer:
             self._warn(Remark(reasons.RANK_FINISHED_EARLY, fact, _SAME_PASSES), now)
 
     def set_members(self, attempts: Mapping[int, int], backups: int, now: float) -> None:
-        """Set the workers that belong to a DDP job, and the number of backups.
-
-        `attempts` maps each worker to its attempt number, which rises with each restart. Any change of it
-        means that all workers restart, so what is known about the ranks is reset.
-        """
+        """Set each worker's attempt, and b. Any change of attempts resets what is known about the ranks."""
         if attempts != self._attempts:
             self.flush(now)
             self._previous_attempt = {*self._ranks, *self._agents, *self._exiting}
@@ -209,11 +191,7 @@ class RankServer:
             self._command(route)
 
     def receive(self, route: bytes, frames: Sequence[Buffer], now: float) -> None:
-        """Handle one message from a DDP rank, its torchrun agent or the supervisor in its pod.
-
-        `route` is the sender's ZeroMQ identity. Raises Rejected, after telling the sender, if the message is
-        refused.
-        """
+        """Handle one message. Raises Rejected, after telling the sender, if it is refused."""
         if route in self._previous_attempt:
             return
         try:
@@ -293,10 +271,7 @@ class RankServer:
             self._ask_for_stacks(standstill.ranks)
 
     def _ask_for_stacks(self, ranks: Sequence[int]) -> bool:
-        """Request the stacks of these unresponsive ranks from their workers' torchrun agents.
-
-        Each is requested only once until the job makes progress again. Return whether any request was sent.
-        """
+        """Ask the agents once for the stacks of unresponsive ranks, and return whether any was asked."""
         routes = {worker: route for route, worker in self._agents.items()}
         unasked = [
             rank for rank in ranks if rank not in self._asked_for_stack and rank // self._processes in routes
@@ -360,7 +335,6 @@ class RankServer:
             self._record_membership(worker, "joined", now)
 
     def _on_message(self, rank: int, message: wire.FromRank, now: float) -> None:
-        """Handle a message from an authenticated rank."""
         match message:
             case wire.Ready() | wire.Done() if self.ignores_training:
                 pass
@@ -401,11 +375,7 @@ class RankServer:
                 self._record_warning(warning, now)
 
     def _warn(self, warning: Remark, now: float) -> None:
-        """Write a warning to the trace, if it is the first with its reason.
-
-        If it is repeated with other figures but the same suggested fix, the latest version is kept, and
-        written when the script has ended.
-        """
+        """Trace the first warning of a reason. Its latest figures are written when the script has ended."""
         if (first := self._first_warnings.get(warning.reason)) is None:
             self._first_warnings[warning.reason] = warning
             self._record_warning(warning, now)
@@ -475,11 +445,7 @@ class RankServer:
             self._analyze_waiting(update, now)
 
     def _record_gradients(self, by_rank: list[Work], now: float) -> int:
-        """Write an iteration's `Gradient` trace line for each worker, the fastest first.
-
-        `by_rank` has the passes that each rank has reported for the iteration. Return how many workers have
-        computed at least one backward pass.
-        """
+        """Trace each worker's `Gradient`, the fastest first, and return how many have computed a pass."""
         by_worker = {worker: [by_rank[rank] for rank in self._ranks_of(worker)] for worker in self._attempts}
         mean_examples = sum(done.examples for done in _reports(by_rank)) / len(by_worker)
         accepted = 0
@@ -506,10 +472,7 @@ class RankServer:
             self._record(structs.replace(line, losses=self._losses_by_worker(line.losses)))
 
     def _losses_by_worker(self, losses: Sequence[Loss]) -> tuple[Loss, ...]:
-        """Convert the time lost to each slow rank into the time lost to each worker, by summing.
-
-        The worker's slowest rank gives the cause.
-        """
+        """Sum the lost time by worker, whose slowest rank gives the cause."""
         by_worker: dict[int, list[Loss]] = {}
         for loss in losses:
             by_worker.setdefault(loss.rank // self._processes, []).append(loss)
@@ -527,11 +490,7 @@ class RankServer:
     def _gradient(
         self, worker: int, work: list[Work], place: int, now: float, mean_examples: float
     ) -> Gradient:
-        """Build the `Gradient` trace line for one worker's iteration, from the `work` of its ranks.
-
-        `place` is its position in the order of arrival, and `mean_examples` is the mean number of examples
-        per worker.
-        """
+        """Build one worker's `Gradient` line. `place` is its position in the order of arrival."""
         passes = _reports(work)
         computed = [done for done in passes if not done.skipped]
         slowest = _slowest(work)
@@ -572,7 +531,6 @@ class RankServer:
 
 
 def _reports(work: list[Work]) -> list[wire.Done]:
-    """Flatten `work`, which has one entry per rank, into a list of its forward/backward pass reports."""
     return [pass_.done for rank_work in work for pass_ in rank_work.passes]
 
 
@@ -581,10 +539,7 @@ def _slowest(work: list[Work]) -> Work:
 
 
 def _loss(work: list[Work]) -> float | None:
-    """Return an iteration's training loss; None if a rank has reported none, or it is not finite.
-
-    It is the mean over ranks of the sum over micro-batches, as scripts divide each loss by their number.
-    """
+    """Return the mean over ranks of the sum over passes, as scripts divide each loss by their number."""
     losses = [math.nan if done.loss is None else done.loss for done in _reports(work)]
     mean = sum(losses) / len(work)
     return mean if math.isfinite(mean) else None

@@ -30,21 +30,17 @@ from backupsync.wire.frames import Buffer, Rejected
 
 JOB: Final = "standalone"
 LAST_REPORTS_SECONDS: Final = 2.0
-"""How long the aggregator waits for the other ranks to report their last backward pass, once rank 0 has
-ended."""
+"""How long the other ranks have to report their last pass, once rank 0 has ended."""
 _MAX_MESSAGE_BYTES: Final = 64 * 1024
-"""The largest message that the aggregator accepts from a DDP rank, which sends no tensors. It bounds what an
-unauthenticated peer can make this process allocate."""
+"""Ranks send no tensors. This bounds what an unauthenticated peer can make this process allocate."""
 _BACKLOG: Final = 1024
 """The connections that may wait to be accepted. All ranks connect at the same moment."""
 _POLL_SECONDS: Final = 0.2
 """The longest wait for a message, so that the end of rank 0 is noticed while all ranks are silent."""
 _FIRST_REPORT_ITERATIONS: Final = 60
-"""The number of iterations before the analysis of slow ranks is first printed during training. Earlier, a
-single pause would dominate it. A shorter run gets it only in the final summary."""
+"""When the analysis of slow ranks is first printed. Earlier, a single pause would dominate it."""
 _ABSENCE_SECONDS: Final = 30.0
-"""How long the other ranks may train before a warning names a rank that has not connected to the aggregator.
-It is twice as long as a rank waits for its connection."""
+"""How long a rank may be absent before a warning: twice as long as it waits for its connection."""
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -59,8 +55,7 @@ class Settings(msgspec.Struct, frozen=True):
     trace: str | None
     skip_policy: SkipPolicy = SkipPolicy.THROUGHPUT
     only_observes: bool = False
-    """Whether the aggregator only measures the ranks' waiting, and never lets a slow rank skip its backward
-    pass. That is so if the job is only monitored, or has no DDP model."""
+    """Whether nothing is ever skipped, because the job is only monitored or has no DDP model."""
 
 
 class _Aggregator:
@@ -78,8 +73,7 @@ class _Aggregator:
         self._trace = trace
         self._started = time.monotonic()
         self._deadline = math.inf
-        """When to stop waiting for the other ranks to report their last backward pass and exit, in seconds
-        since the aggregator started; infinite until rank 0 has ended."""
+        """When to stop waiting for the other ranks; infinite until rank 0 has ended."""
         self._parent = os.getppid()
         self._absent_since: float | None = None
         self._endpoint: MetricsEndpoint | None = None
@@ -165,10 +159,7 @@ class _Aggregator:
                 self._trace = None
 
     def _show_new_findings(self) -> None:
-        """Print the analysis of why ranks wait, if it has a cause that was not printed before.
-
-        The final summary has it too, but may be days away.
-        """
+        """Print the analysis of waiting if it has a new cause. The final summary may be days away."""
         if self.totals.updates < _FIRST_REPORT_ITERATIONS:
             return
         breakdown = self.totals.breakdown()
@@ -187,11 +178,7 @@ class _Aggregator:
 
 
 def _identity(finding: Finding) -> tuple[str, tuple[int, ...] | bool]:
-    """Return a key for a diagnosed cause of the ranks' waiting, so that each is printed only once.
-
-    For causes such as data loading the key leaves out the ranks, as these may be affected one after the
-    other.
-    """
+    """Return the key by which a finding is printed once. Loaders may affect one rank after another."""
     if finding.cause in (*SLOW_MACHINE, "unknown"):
         return finding.cause, finding.ranks
     return finding.cause, bool(finding.ranks)

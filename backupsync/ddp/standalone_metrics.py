@@ -18,16 +18,12 @@ from backupsync.trace import Gradient, Iteration, Line, Membership, Waiting
 PORT_VARIABLE: Final = "BACKUPSYNC_METRICS_PORT"
 _MAX_PORT: Final = 65535
 _UPDATE_SECONDS: Final = 1.0
-"""The shortest interval between two updates of the Prometheus metrics for worker states, hangs and skipped
-backward passes."""
+"""The shortest interval between two updates of the metrics."""
 _STATES: Final = {"joined": "Live", "lost": "Lost", "released": "Fenced"}
 
 
 def parse_port(text: str, warn: Callable[[str], None]) -> int | None:
-    """Return the port in `text`, the value of `BACKUPSYNC_METRICS_PORT`; None if it is empty or invalid.
-
-    An invalid value is reported through `warn`.
-    """
+    """Parse `BACKUPSYNC_METRICS_PORT`; None if it is empty or, with a warning, if it is invalid."""
     if text.isdecimal() and 0 < int(text) <= _MAX_PORT:
         return int(text)
     if text:
@@ -61,10 +57,7 @@ class MetricsEndpoint:
         self._has_warned = False
 
     def take(self, line: Line) -> None:
-        """Update the Prometheus metrics with a line of the job's trace.
-
-        The caller must first add the line to the counters that it passed to the constructor as `totals`.
-        """
+        """Update the metrics with a trace line, which the caller must first add to `totals`."""
         if isinstance(line, Gradient):
             self.metrics.count_gradient(line)
         elif isinstance(line, Iteration):
@@ -77,11 +70,7 @@ class MetricsEndpoint:
             self.metrics.windows.publish(window)
 
     def update(self, server: RankServer, now: float) -> None:
-        """Refresh the Prometheus metrics from the state of `server`, and start the HTTP server if needed.
-
-        This happens at most once a second. A port that is in use is tried again at each update, as its owner
-        may be about to end.
-        """
+        """Refresh the metrics, and start to listen. A port in use is retried, as its owner may soon end."""
         if now - self._updated_at < _UPDATE_SECONDS:
             return
         self._updated_at = now

@@ -13,12 +13,11 @@ from backupsync.control_api import DesiredGroup, SupervisorStatus
 from backupsync.wire import ddp_messages as wire
 
 STEP_WAIT_ITERATIONS: Final = 10
-"""How long a request to stop a DDP job's ranks after their current step waits for that step to end, as a
-multiple of the usual iteration time. A longer step is an evaluation or a hang, so the request is called off,
-because the script could not save in time."""
+"""How many iterations a request to stop waits for the step to end. A longer step is an evaluation or a hang,
+so the request is called off, because the script could not save in time.
+"""
 SHORTEST_STEP_WAIT_SECONDS: Final = 5.0
-"""The least time for which a request to stop a DDP job's ranks waits for the current step to end. The
-workers' torchrun agents need a few seconds to agree on the last step, however short the iterations are."""
+"""The agents need a few seconds to agree on the last step, however short the iterations are."""
 
 
 @dataclass
@@ -34,8 +33,7 @@ class Supervisors:
 
     def __init__(self, timeout_seconds: float) -> None:
         self.attempt = 0
-        """The attempt number with which the ranks of all workers should be running. It rises with each
-        restart of the ranks, and ranks with a lower one are stopped."""
+        """The attempt that all ranks should be running. Those of a lower one are stopped."""
         self.desired: DesiredGroup | None = None
         self.job_has_ended = False
         self._timeout_seconds = timeout_seconds
@@ -50,11 +48,7 @@ class Supervisors:
         return route in self._by_route
 
     def admit(self, route: bytes, rank: int, pod_attempt: int, now: float) -> None:
-        """Register a pod's supervisor under the ZeroMQ identity `route`, replacing its earlier connection.
-
-        The supervisor is the process that starts and stops the pod's ranks. The pod is identified by its
-        worker's `rank`, and by `pod_attempt`, the job's attempt number when the pod was created.
-        """
+        """Register a pod's supervisor under `route`, replacing its earlier connection."""
         supervisor = _Supervisor(rank, pod_attempt, now)
         for old_route, old in list(self._by_route.items()):
             if (old.rank, old.pod_attempt) == (rank, pod_attempt):
@@ -63,10 +57,7 @@ class Supervisors:
         self._by_route[route] = supervisor
 
     def take(self, route: bytes, state: wire.SupervisorState, now: float) -> None:
-        """Store the state of a pod's ranks, as reported at time `now` by the pod's supervisor process.
-
-        `route` is that supervisor's ZeroMQ identity.
-        """
+        """Store the state that a supervisor has reported."""
         self._by_route[route].state = state
         self._by_route[route].heard_at = now
 
@@ -91,11 +82,10 @@ class Supervisors:
         )
 
     def command(self, route: bytes, iteration_seconds: float) -> wire.Command | None:
-        """Return the command for the pod's supervisor at `route`: start, stop or keep its ranks, or exit.
+        """Return a supervisor's command. `iteration_seconds` is the usual iteration time, or 0.
 
-        `iteration_seconds` is the usual iteration time, or 0 while unknown. The result is None before the
-        supervisor's first report. It is also None until the operator or the local runner has told the
-        aggregator which ranks should run, so that no pod waits for commands that may never come.
+        The result is None before its first report, and until the backend has said which ranks should run, so
+        that no pod waits for commands that may never come.
         """
         supervisor = self._by_route[route]
         state = supervisor.state
@@ -116,11 +106,7 @@ class Supervisors:
         return wire.Continue()
 
     def _has_old_ranks(self) -> bool:
-        """Whether one of the job's pods still runs ranks from before the latest restart.
-
-        The operator's permission to start new ranks does not rule that out, as it may be based on an older
-        report.
-        """
+        """Whether a pod still runs old ranks. The permission to start may rest on an older report."""
         pods = set(enumerate(self.desired.pods if self.desired else ()))
         states = (
             supervisor.state

@@ -52,10 +52,7 @@ class Work:
         return self.passes[-1].done.index == len(self.passes) - 1
 
     def step(self) -> Step:
-        """Return the rank's time in this iteration, divided into compute, data loading, GC and the rest.
-
-        Data loading and GC are timed on the CPU, and count only as far as the rank's GPU can have been idle.
-        """
+        """Divide the rank's time by phase. Loading and GC count only as far as its GPU can have been idle."""
         reports = [pass_.done for pass_ in self.passes]
         compute = self.compute_seconds
         other = self.other_seconds
@@ -98,23 +95,17 @@ class Stage(NamedTuple):
     """By rank, the time that it worked between the previous collective and the one that ends this stage."""
     avoidable: list[float]
     ends_with: Wait | None
-    """The collective that ends this part of the iteration; None for DDP's final all-reduce of the
-    gradients."""
+    """None for DDP's final all-reduce of the gradients."""
 
 
 class Timeline:
-    """A model of one DDP iteration of all ranks, which predicts the time saved by skipping backward passes.
-
-    It leaves out the time of DDP's all-reduce.
-    """
+    """A model of one iteration of all ranks, without DDP's all-reduce, which predicts what skips save."""
 
     def __init__(self, work: list[Work]) -> None:
         self.work = work
-        """By rank, the forward and backward passes that it has reported for the iteration."""
         self.stages = list[Stage]()
         self.forward_stage: list[int] = []
-        """For each micro-batch, the index in `stages` (the periods between collectives) of the one that has
-        its forward pass."""
+        """For each micro-batch, the index of the stage that has its forward pass."""
         self.backward_stage: list[int] = []
         self._open_stage = self._empty_stage()
         missing = Pass(Done(iteration=0))  # for a rank with fewer passes than the others
@@ -131,11 +122,7 @@ class Timeline:
         """The time of the iteration if no backward pass is skipped, without DDP's all-reduce."""
 
     def saved(self, skips: Skips, lost_overlap: float = 0.0) -> float:
-        """Return the seconds by which the iteration is shorter if the backward passes in `skips` are skipped.
-
-        DDP's all-reduce normally overlaps the last backward pass. `lost_overlap` is the extra seconds that it
-        takes without that overlap, and is added to the time of each rank that skips its last pass.
-        """
+        """Return what `skips` save. A rank that skips its last pass needs `lost_overlap` seconds more."""
         stage_seconds = {
             rank: self._stage_seconds(rank, indexes, lost_overlap) for rank, indexes in skips.items()
         }
@@ -174,11 +161,7 @@ class Timeline:
         return skipped_examples / self._examples
 
     def _stage_seconds(self, rank: int, skipped: Collection[int], lost_overlap: float) -> list[float]:
-        """Return a rank's time in each period between collectives, without some backward passes.
-
-        `skipped` has the indexes of those passes within the iteration. Skipping the last pass adds
-        `lost_overlap` seconds, because DDP's all-reduce can no longer overlap with it.
-        """
+        """Return a rank's time in each stage if it skips the positions `skipped`."""
         seconds = [stage.seconds[rank] for stage in self.stages]
         for index, pass_ in enumerate(self.work[rank].passes):
             if index in skipped and pass_.avoidable:
@@ -187,10 +170,7 @@ class Timeline:
         return seconds
 
     def _add_pass(self, row: tuple[Pass, ...]) -> None:
-        """Add one micro-batch of every rank to the model of the iteration.
-
-        Each collective in which all ranks waited ends a `Stage`, a period in which they work independently.
-        """
+        """Add one micro-batch of every rank. Each collective in which all ranks waited ends a stage."""
         counted = [0.0] * len(row)  # the part of each rank's pass that is in earlier stages
         self.forward_stage.append(len(self.stages))
         for waits in zip(*(pass_.done.waits for pass_ in row), strict=False):
@@ -214,5 +194,4 @@ class Timeline:
 
 
 def _examples_in(pass_: Pass) -> int:
-    """Return the number of examples in a pass's micro-batch, or 1 if they could not be counted."""
     return pass_.done.examples or 1

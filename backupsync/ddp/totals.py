@@ -8,20 +8,14 @@ from backupsync.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.spec import SkipPolicy
 
 _MIN_SAVING: Final = 0.01
-"""The smallest fraction of the training time that is reported as saved by skipping backward passes. Less is
-within the error of the estimate."""
+"""A smaller share of the training time is within the error of the estimated saving."""
 
 
 class SkipTotals(RunCounters):
     """Adds up the trace lines of a DDP job, for its final summary under a launcher such as torchrun."""
 
     def summary(self, backups: int, *, uses_ddp: bool = True) -> list[str]:
-        """Return the lines to print at the end of a DDP job that has `backups` backup workers.
-
-        They say where the time went, how many backward passes each worker skipped, how many examples those
-        had, and what that saved. The saving is left out if the workers have their own batch sizes, which are
-        listed instead, or if the script did not use DistributedDataParallel (`uses_ddp`).
-        """
+        """Return the lines to print at the end: where the time went, what was skipped, and what it saved."""
         if not self.updates:
             return ["no iteration was recorded"]
         lines = [f"{format_count(self.updates, 'iteration')} in {format_duration(self.ddp_seconds)}"]
@@ -48,11 +42,7 @@ class SkipTotals(RunCounters):
 
 
 def describe_saving(saved: float, seconds: float, backups: int, left_out: float) -> str:
-    """Return a sentence on the time that skipping backward passes saved in `seconds` of training.
-
-    `saved` is that time in seconds, and `left_out` is the fraction of the work that was skipped. If `backups`
-    is 0, both are estimates for one backup worker.
-    """
+    """Say what skipping the share `left_out` has `saved` in `seconds`, or would have with one backup."""
     plain = seconds + saved if backups else seconds
     subject = "skipping saved" if backups else "one backup worker would have saved"
     if plain <= 0 or saved < _MIN_SAVING * plain:

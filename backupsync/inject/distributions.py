@@ -56,17 +56,10 @@ def beta(alpha: float, beta_: float, seed: int, *key: int | str) -> float:
 
 
 class Sampler:
-    """Draws the random numbers that decide whether, and how much, a step is slowed down artificially.
-
-    One sampler serves one slowdown rule in one training step. The simulator's subclass draws arrays for many
-    steps at once.
-    """
+    """Draws the random numbers of one rule in one step. The simulator's subclass draws whole arrays."""
 
     def __init__(self, seed: int, key: Callable[[str], tuple[int | str, ...]]) -> None:
-        """Create a sampler whose random numbers are hashes of `seed` and a key, and so are reproducible.
-
-        `key` returns that key for a label, which tells apart several draws of one slowdown rule in one step.
-        """
+        """Each number is a hash of `seed` and of the `key` for its label, which names the draw."""
         self._seed = seed
         self._key = key
 
@@ -75,18 +68,11 @@ class Sampler:
         return uniform(self._seed, *self._key(label))
 
     def draw(self, quantile: Callable[..., float], *parameters: float, label: str = "") -> Any:
-        """Draw from a distribution, by calling `quantile(u, *parameters)` with a uniform random `u`.
-
-        `label` names the draw: the same label gives the same `u`.
-        """
+        """Return `quantile(u, *parameters)` for a uniform `u`. The same label gives the same `u`."""
         return quantile(self.uniform(label), *parameters)
 
     def beta(self, alpha: float, beta_: float, label: str) -> Any:
-        """Draw a Beta(alpha, beta) value for a simulated slowdown.
-
-        `label` names the draw. The slowdown rule decides by that label whether all ranks of an iteration get
-        the same value.
-        """
+        """Draw a Beta(alpha, beta) value. By its `label`, the rule decides if all ranks get the same one."""
         return beta(alpha, beta_, self._seed, *self._key(label))
 
     def where(self, condition: Any, then: Any, otherwise: Any) -> Any:

@@ -11,8 +11,7 @@ class InjectedStep(NamedTuple):
     """The artificial slowdown, or kill, to apply to one training step of a worker."""
 
     seconds: float | None
-    """The step time to simulate. None if the injection profile prescribes no step times, so that `factor`
-    stretches the real computation instead."""
+    """None if the profile prescribes no step times, so that `factor` stretches the real computation."""
     factor: float
     """The product of the slowdown factors of all rules that apply to the step; 1 means no slowdown."""
     extra_seconds: float
@@ -27,19 +26,13 @@ class InjectedStep(NamedTuple):
         return self.resource is Resource.CPU
 
     def scaled(self, share: float) -> "InjectedStep":
-        """Return this artificial slowdown for a batch of `share` times the full size.
-
-        Pauses are not scaled.
-        """
+        """Return this slowdown for a batch of `share` times the full size. Pauses are not scaled."""
         if self.seconds is None or share == 1:
             return self
         return self._replace(seconds=(self.seconds - self.extra_seconds) * share + self.extra_seconds)
 
     def due(self, computed: float) -> float:
-        """Return the seconds that a step must take with this artificial slowdown.
-
-        `computed` is the time that its real computation took.
-        """
+        """Return the seconds that a step must take, if its real computation took `computed`."""
         injected = self.seconds if self.seconds is not None else computed * self.factor + self.extra_seconds
         return max(computed, injected)
 
@@ -60,10 +53,7 @@ class Injector:
         self._worker = (rank, attempt, start, node)
 
     def step(self, iteration: int, ticket: int) -> InjectedStep:
-        """Return the slowdown to inject into one step.
-
-        It depends only on the profile, the worker, the iteration and `ticket`, the index of the mini-batch.
-        """
+        """Return a step's slowdown, which depends only on the profile, the worker and the arguments."""
         if self._profile is None:
             return _HEALTHY
         step = Step(*self._worker, iteration, ticket)
@@ -74,11 +64,7 @@ class Injector:
         return InjectedStep(seconds, factor, effect.seconds, self._profile.resource, effect.kill)
 
     def steps(self, iteration: int, ticket: int, count: int) -> InjectedStep:
-        """Return the total slowdown to inject into `count` local steps between two synchronizations.
-
-        `iteration` counts the synchronizations, and `ticket` is the index of the group of `count`
-        mini-batches. For the profile's rules, each local step counts as an iteration.
-        """
+        """Return the total slowdown of `count` local steps, each of which is an iteration to the rules."""
         steps = [self.step(iteration * count + offset, ticket * count + offset) for offset in range(count)]
         return InjectedStep(
             None if steps[0].seconds is None else sum(step.seconds or 0.0 for step in steps),
@@ -90,10 +76,7 @@ class Injector:
 
 
 class Place(NamedTuple):
-    """Identifies the worker that slowdown rules are matched against: by its rank, attempt and node.
-
-    Attempt 1 is a rank's first worker, 2 its replacement, and so on.
-    """
+    """Identifies the worker that the rules are matched against."""
 
     rank: int
     attempt: int = 1
@@ -108,10 +91,9 @@ def local_node(rank: int, attempt: int) -> str:
 def ideal_step_seconds(
     profile: Profile | dict[str, Any], iteration: int, places: Sequence[Place]
 ) -> list[float] | None:
-    """Return the step times that `profile` injects into the workers `places` in one iteration, sorted.
+    """Return the sorted step times of one iteration; None if the profile only stretches real times.
 
-    Return None if the profile only stretches real compute times. For rules whose random delay depends on the
-    mini-batch's index, it assumes that every iteration uses exactly len(places) mini-batches.
+    For rules that are drawn by ticket, it assumes that every iteration uses len(places) mini-batches.
     """
     injected = [
         Injector(profile, *place).step(iteration, iteration * len(places) + index).seconds
@@ -126,11 +108,9 @@ def ideal_seconds(
     ranks: Sequence[int] | Callable[[int], Sequence[Place]],
     required: int | Callable[[int], int],
 ) -> list[float] | None:
-    """Return each iteration's time without any overhead, under the artificial slowdowns of `profile`.
+    """Return each iteration's N-th shortest step time; None unless the profile prescribes step times.
 
-    That is the N-th shortest of the step times that the profile prescribes. Return None if there is no
-    profile, or it only stretches real compute times. `ranks` are the N + b ranks and `required` is N. Either
-    may be a function of the iteration.
+    `ranks` are the N + b ranks and `required` is N. Either may be a function of the iteration.
     """
     profile = as_profile(profile)
     if profile is None:

@@ -39,10 +39,7 @@ class Recorded(SpecModel):
     with None for a gap. They are filled in when the profile is loaded."""
 
     def seconds(self, rank: int, iteration: int) -> float | None:
-        """Return the step time that worker `rank` must imitate; None if the file has none for that rank.
-
-        The recording repeats after its end, and a gap is filled with the rank's median.
-        """
+        """Return a rank's step time, if it has any. The recording repeats, and gaps get its median."""
         if self.times is None or rank not in self.times:
             return None
         row = self.times[rank]
@@ -77,17 +74,11 @@ class Profile(SpecModel):
         return self
 
     def base_seconds(self, rank: int, iteration: int) -> float | None:
-        """Return the step time that worker `rank` must imitate in `iteration`, before slowdown rules apply.
-
-        It is None if the profile sets none, so that the rules apply to the time of the real computation.
-        """
+        """Return a step's time before the rules apply; None if they apply to the real computation."""
         return self.recorded.seconds(rank, iteration) if self.recorded else self.step_seconds
 
     def effect(self, step: Step) -> Effect:
-        """Return the combined effect of the slowdown rules that apply to a worker's training step.
-
-        That is a factor for the step's time, seconds to add to it, and whether to kill the worker.
-        """
+        """Return the combined effect of the slowdown rules that apply to a worker's training step."""
         effects = (
             rule.effect(distributions.digest(self.seed, "rule", index), step)
             for index, rule in enumerate(self.rules)
@@ -118,10 +109,7 @@ def parse_profile(text: str, source: str = "profile") -> Profile:
 
 
 def as_profile(profile: Profile | dict[str, Any] | None) -> Profile | None:
-    """Validate a profile of artificial slowdowns that is given as plain data. Raises ProfileError.
-
-    A `Profile` or None is returned unchanged.
-    """
+    """Validate a profile that is given as plain data. Raises ProfileError."""
     if profile is None or isinstance(profile, Profile):
         return profile
     try:

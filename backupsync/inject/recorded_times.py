@@ -101,10 +101,7 @@ def _rows(lines: Iterable[str], names: Sequence[str], lines_above: int, delimite
 
 
 def decimal_mark(numbers: Iterable[tuple[int, str]], delimiter: str) -> str:
-    """Detect whether a CSV column uses a decimal point or a decimal comma, and return that character.
-
-    `numbers` has the line number and the text of each cell. Raises ValueError if the mark is ambiguous.
-    """
+    """Return the decimal mark of a column's (line, text) cells. Raises ValueError if it is ambiguous."""
     clear_marks: dict[str, tuple[int, str]] = {}
     ambiguous: tuple[int, str] | None = None
     for line, number in numbers:
@@ -135,10 +132,7 @@ def decimal_mark(numbers: Iterable[tuple[int, str]], delimiter: str) -> str:
 
 
 def plain_number(number: str, mark: str) -> str:
-    """Rewrite `number`, whose decimal mark is `mark`, with a decimal point and no thousands separators.
-
-    It is returned unchanged if its thousands separators are misplaced.
-    """
+    """Rewrite `number` with a decimal point and no thousands separators, unless those are misplaced."""
     other = "," if mark == "." else "."
     if other in number and not re.fullmatch(rf"[-+]?\d{{1,3}}(\{other}\d{{3}})+(\{mark}\d*)?", number):
         return number
@@ -154,10 +148,7 @@ class _Unusable(Exception):  # noqa: N818 -- becomes a problem of the file
 
 
 def read_recorded(path: Path) -> tuple[Times, list[RowProblem]]:
-    """Read a CSV or JSONL file of step times; return the seconds by rank and iteration, and its errors.
-
-    Reading stops after `MAX_ROWS` rows or `MAX_PROBLEMS` errors.
-    """
+    """Read a CSV or JSONL file of step times; return the seconds by rank and iteration, and its errors."""
     rows: _Rows = {}
     problems: list[RowProblem] = []
     try:
@@ -185,7 +176,6 @@ def read_recorded(path: Path) -> tuple[Times, list[RowProblem]]:
 
 
 def _read_rows(path: Path) -> Iterator[tuple[int, Any]]:
-    """Return the rows of a CSV or JSONL file with their line numbers."""
     data = read_bounded(path, MAX_BYTES, _SHORTEN)
     try:
         text = decode(data)
@@ -238,10 +228,7 @@ def _jsonl(text: str) -> Iterator[tuple[int, Any]]:
 
 
 def _add_row(row: Any, times: _Rows) -> Iterator[tuple[str, str]]:
-    """Add a file's row, a dict of iteration, rank and seconds, to the step `times` of its rank.
-
-    Yields (offending value, what is wrong) for each problem.
-    """
+    """Add a row to the step `times` of its rank, and yield (value, what is wrong) for each problem."""
     if not isinstance(row, dict):
         yield repr(row)[:60], f"must be an object with {', '.join(COLUMNS)}"
         return

@@ -31,10 +31,7 @@ class Step(NamedTuple):
 
 
 class Effect(NamedTuple):
-    """What a slowdown rule does to a training step: multiply its time, add seconds, or kill the worker.
-
-    In the simulator, the values are arrays over many steps.
-    """
+    """What a rule does to a step. In the simulator, the values are arrays over many steps."""
 
     factor: float = 1.0
     seconds: float = 0.0
@@ -66,10 +63,7 @@ class _Rule(SpecModel, ABC):
     """Number of iterations that the rule applies to. Default: until the job ends."""
 
     def selects(self, rank: int, attempt: int, node: str) -> bool:
-        """Whether the slowdown rule applies to the worker with this rank, attempt and node name.
-
-        `attempt` is 1 for a rank's first worker, 2 for its replacement, and so on.
-        """
+        """Whether the slowdown rule applies to the worker with this rank, attempt and node name."""
         return (
             (self.ranks is None or rank in self.ranks)
             and (self.attempts is None or attempt in self.attempts)

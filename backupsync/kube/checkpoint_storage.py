@@ -20,10 +20,7 @@ _NETWORK_FILE_SYSTEMS = ("azureFile", "cephfs", "glusterfs", "nfs")
 
 
 class CheckpointLocation(NamedTuple):
-    """Where a job's checkpoints are written: the kind of storage, the directory, and whether it lasts.
-
-    The directory is as seen from the container of `role`.
-    """
+    """Where a job's checkpoints are written, as seen from the container of `role`."""
 
     kind: Literal["Claim", "Template", "Store", "Scratch"]
     directory: str
@@ -34,23 +31,16 @@ class CheckpointLocation(NamedTuple):
 
     @property
     def traces(self) -> str:
-        """The directory for the job's traces, the aggregator's logs of its decisions.
-
-        It is that of the checkpoints if they are on a durable volume, and otherwise an emptyDir.
-        """
+        """The directory for the traces: that of the checkpoints on a durable volume, or else an emptyDir."""
         return self.directory if self.durable and self.kind != "Store" else SCRATCH_DIRECTORY
 
 
 class SharedStorage(NamedTuple):
-    """What a manifest says about whether storage is reachable from more than one node.
-
-    `known` is true if it shows that the storage is reachable.
-    """
+    """Whether a manifest shows that storage is reachable from more than one node."""
 
     known: bool
     claim: str | None = None
-    """The name of the user's own PVC, if the storage is one. Its access modes then decide whether other nodes
-    can reach it, instead of `known`."""
+    """The user's own PVC, if the storage is one. Its access modes then decide instead of `known`."""
 
 
 def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
@@ -84,35 +74,24 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
 
 
 def run_directory(job: BackupSyncJob, uid: str) -> str:
-    """Return the name of the job's directory on its checkpoint PVC.
-
-    That is its UID, unless `checkpoint.resumeFrom` names an earlier job. In a DDP job,
-    `checkpoint.runDirectory` overrides both.
-    """
+    """Return the name of the job's directory on its checkpoint PVC."""
     if job.spec.is_ddp and job.spec.checkpoint.run_directory:
         return job.spec.checkpoint.run_directory
     return job.spec.checkpoint.resume_from or uid
 
 
 def training_uid(job: BackupSyncJob, uid: str) -> str:
-    """Return the UID under which the pods of the job with this `uid` write their files.
-
-    Except in a DDP job, the checkpoints are marked with it, so a job that resumes an earlier one uses the
-    earlier job's UID. A DDP job always uses its own, so that its trace and its logs are stored apart from the
-    earlier job's.
-    """
+    """Return the UID under which the job's pods write their files."""
+    # Checkpoints are marked with it. A DDP job uses its own, to keep its trace and logs apart.
     return uid if job.spec.is_ddp else job.spec.checkpoint.resume_from or uid
 
 
 def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
-    """Return where the aggregator writes its files, such as the trace and any checkpoints.
-
-    In a DDP job, the script writes the checkpoints. The aggregator then shares their volume only if any node
-    can mount it, so that either pod can be replaced alone. If not, it uses an emptyDir.
-    """
+    """Return where the aggregator writes its files, such as the trace and any checkpoints."""
     place = checkpoint_location(job, uid)
     if place.role == "aggregator":
         return place
+    # A DDP job's volume is shared only if any node can mount it, so that either pod can be replaced alone.
     if can_share(job, place, "aggregator"):
         has_earlier_trace = job.spec.checkpoint.run_directory or uid != run_directory(job, uid)
         below = uid if has_earlier_trace else ""
@@ -151,18 +130,12 @@ def aggregator_storage(job: BackupSyncJob) -> SharedStorage:
 
 
 def shards_can_write(job: BackupSyncJob, place: CheckpointLocation) -> bool:
-    """Whether each shard can write its own file of a checkpoint to the location `place`.
-
-    That needs storage that the shards reach from any node, in a job whose aggregator writes the checkpoints.
-    """
+    """Whether each shard can write its own file of a checkpoint to `place`, from any node."""
     return _writer(job) == "aggregator" and can_share(job, place, "shard")
 
 
 def writes_checkpoints(job: BackupSyncJob, role: Role) -> bool:
-    """Whether the pods of `role` write to the job's checkpoint storage, and so need access to it.
-
-    That includes an aggregator that stores its own files beside the checkpoints of a DDP job's script.
-    """
+    """Whether the pods of `role` write to the job's checkpoint storage, if only their own files."""
     place = checkpoint_location(job, "")
     if role == "shard":
         return shards_can_write(job, place)
@@ -170,7 +143,6 @@ def writes_checkpoints(job: BackupSyncJob, role: Role) -> bool:
 
 
 def _writer(job: BackupSyncJob) -> Role:
-    """Return the role that writes the checkpoints."""
     return "worker" if job.spec.is_ddp else "aggregator"
 
 
@@ -200,10 +172,7 @@ def resume_uid(resource: Mapping[str, Any]) -> str:
 
 
 def resume_problem(job: BackupSyncJob) -> str | None:
-    """Return an error message if a job with `checkpoint.resumeFrom` could not find or load checkpoints.
-
-    The result is None if it could, or if that field is not set.
-    """
+    """Return an error message if a job with `checkpoint.resumeFrom` could not find or load checkpoints."""
     earlier_uid = job.spec.checkpoint.resume_from
     if earlier_uid is None:
         return None
@@ -222,24 +191,17 @@ def resume_problem(job: BackupSyncJob) -> str | None:
 
 
 class WarmStart(NamedTuple):
-    """The location of the checkpoints that a new job starts from (`checkpoint.from`).
-
-    The directory is as seen from the aggregator's container.
-    """
+    """The location of `checkpoint.from`, as seen from the aggregator's container."""
 
     directory: str
     claim: str | None
     """The PVC that holds the checkpoints to start from; None if they are on a volume of the pod template."""
     mounted: bool = False
-    """Whether the PVC with the checkpoints to start from is the job's own checkpoint PVC, and so needs no
-    further mount."""
+    """Whether that is the job's own checkpoint PVC, and so needs no further mount."""
 
 
 def warm_start_of(job: BackupSyncJob) -> WarmStart | None:
-    """Return where the checkpoints are that the job starts from (`checkpoint.from`), or None.
-
-    The latest checkpoint below that directory is used.
-    """
+    """Return where the checkpoints are that the job starts from (`checkpoint.from`), or None."""
     source = job.spec.checkpoint.from_
     if source is None or job.spec.checkpoint.resume_from:  # the earlier job has made the warm start
         return None
@@ -252,10 +214,7 @@ def warm_start_of(job: BackupSyncJob) -> WarmStart | None:
 
 
 def warm_start_problem(job: BackupSyncJob) -> str | None:
-    """Return an error message if `checkpoint.from` or `training.initFrom` is unusable on a cluster.
-
-    The result is None if both are usable or not set.
-    """
+    """Return an error message if `checkpoint.from` or `training.initFrom` is unusable on a cluster."""
     source = job.spec.checkpoint.from_
     weights = job.spec.training.init_from
     if weights is not None and not is_store_url(weights) and _mount_of(job, weights) is None:
@@ -279,10 +238,7 @@ def warm_start_problem(job: BackupSyncJob) -> str | None:
 
 
 def path_problem(job: BackupSyncJob) -> str | None:
-    """Return an error message if `spec.checkpoint.path` is unusable on a cluster, or else None.
-
-    This also checks the other object store URLs in the spec.
-    """
+    """Return an error message if `spec.checkpoint.path` is unusable on a cluster, or else None."""
     for field, address in job.spec.addresses.items():
         if problem := store_url_problem(address):
             return f"spec.{field} {problem}"
@@ -321,17 +277,13 @@ def path_problem(job: BackupSyncJob) -> str | None:
 
 
 def _is_read_only(job: BackupSyncJob, path: str, role: Role) -> bool:
-    """Whether every mount of the volume that contains `path` is read-only."""
     name = _mount_of(job, path, role)
     mounts = container_of(job, role).get("volumeMounts") or ()
     return all(mount.get("readOnly") for mount in mounts if mount.get("name") == name)
 
 
 def sharing_problem(job: BackupSyncJob) -> str | None:
-    """Return an error message if a DDP job's restarted workers could not all read its checkpoints.
-
-    The result is None if the storage is shared between nodes, or if `program.resumes` is not set.
-    """
+    """Return an error message if a DDP job's restarted workers could not all read its checkpoints."""
     if not job.spec.program.resumes or can_share(job, checkpoint_location(job, ""), "worker"):
         return None
     return (

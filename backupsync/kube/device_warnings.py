@@ -16,9 +16,7 @@ _LOCKING_CAPABILITIES: Final = ("IPC_LOCK", "CAP_IPC_LOCK", "ALL")
 def claimed_gpu_warnings(spec: JobSpec, container: Mapping[str, Any]) -> Iterator[Remark]:
     """Warn if the workers' `container` may get GPUs from a ResourceClaim that it would not all use.
 
-    That is so if `worker.processes` is Auto or unset instead of a number, unless the container has a GPU
-    limit or the job trains on CPUs. The number of ranks and the micro-batches are fixed before a claim is
-    allocated, so Auto cannot count a claim's GPUs.
+    The number of ranks is fixed before a claim is allocated, so `processes: Auto` cannot count its GPUs.
     """
     resources = container.get("resources") or {}
     claims = ", ".join(f"`{value_at(claim, 'name')}`" for claim in list_at(resources, "claims"))
@@ -35,10 +33,7 @@ def claimed_gpu_warnings(spec: JobSpec, container: Mapping[str, Any]) -> Iterato
 
 
 def capability_warnings(role: str, container: Mapping[str, Any], user: object) -> Iterator[Remark]:
-    """Warn if a role's `container` adds IPC_LOCK or is privileged, but does not run as root.
-
-    `user` is its runAsUser. Only root gets the capability, so the limit on locked memory would still apply.
-    """
+    """Warn if a container adds IPC_LOCK or is privileged, but its runAsUser `user` is not root."""
     security = container.get("securityContext")
     added = (str(name).upper() for name in list_at(security, "capabilities", "add"))
     if any(name in _LOCKING_CAPABILITIES for name in added):

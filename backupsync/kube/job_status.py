@@ -33,14 +33,12 @@ from backupsync.stragglers import WorkerHealth
 from backupsync.waiting.parameter_server import with_nodes
 
 STALLED: Final = "Stalled"
-"""The condition that is True while the job cannot progress without intervention; omitted otherwise, as
-kstatus requires."""
+"""This condition is True while the job needs intervention, and otherwise omitted, as kstatus requires."""
 _MAX_MESSAGE_LENGTH: Final = 32768
 """The API server's limit on the length of a condition's message, in characters."""
 ConditionJson = dict[str, Any]
 MAX_REASON_LENGTH = 500
-"""The most characters of a worker's `reason` and `decision` in `status.ranks`. They are short because a job
-may have a thousand workers."""
+"""The limit for a worker's `reason` and `decision`. It is low because a job may have a thousand workers."""
 _SILENCE_REASONS: Final = (
     reasons.AGGREGATOR_NOT_READY,
     reasons.AGGREGATOR_UNREACHABLE,
@@ -65,10 +63,7 @@ class AnyCondition(Protocol):
 
 
 class JobObservation(NamedTuple):
-    """A job's spec, its observed replicas and its workers' health, for deriving the `status` that users see.
-
-    The other input is the `JobStatus` that is stored between reconciles.
-    """
+    """What the `status` that users see is derived from, besides the planner's `JobStatus`."""
 
     job: BackupSyncJob
     generation: int = 1
@@ -78,11 +73,7 @@ class JobObservation(NamedTuple):
 
 
 def observed_status(memory: JobStatus, view: JobObservation, state_before: str, now: float) -> dict[str, Any]:
-    """Return the fields of a job's `status` that describe its training and its replicas.
-
-    `memory` is the job's internal state, which is stored between reconciles, and `state_before` the previous
-    `status.state`. Unset fields are None.
-    """
+    """Return the fields of a job's `status` that describe its training and replicas; None if unset."""
     rule = applied_rule(memory, view.job.spec.stragglers.mode)
     return {
         "observedGeneration": view.generation,
@@ -102,11 +93,7 @@ def observed_status(memory: JobStatus, view: JobObservation, state_before: str, 
 
 
 def job_time(status: JobStatus, now: float | None = None) -> JobTime | None:
-    """Return how the job's time divides into training, waiting for slow workers, and restarts.
-
-    It is counted until `now`, or by default until the last reconcile. The result is None before the job has
-    trained, and if its workers' step times are simulated (`--virtual`).
-    """
+    """Return the job's time until `now` or the last reconcile; None before training, or in virtual time."""
     account = status.time.with_reported(status.progress)
     if now is not None:
         account = account.advanced(now)
@@ -131,30 +118,21 @@ def time_of(seconds: float | None) -> str | None:
 
 
 def conditions_of(memory: JobStatus, generation: int) -> list[ConditionJson]:
-    """Return a job's conditions in the form of the Kubernetes API, with `generation` as observedGeneration.
-
-    A job that the user has suspended has no `Ready` condition. That way, tools that use kstatus consider it
-    rolled out, while `kubectl wait` does not consider it ready.
-    """
+    """Return a job's conditions in the form of the Kubernetes API."""
+    # Without Ready, kstatus considers a suspended job rolled out, and `kubectl wait` not ready.
     kept = [c for c in memory.conditions if c.type != "Ready" or _suspended_by(memory) != "Suspended"]
     return with_stalled([condition_json(condition, generation) for condition in kept])
 
 
 def state_of(memory: JobStatus, before: str) -> str:
-    """Return the job's `status.state`, such as Running or Queued.
-
-    A suspended job keeps its previous state, `before`, until it has released all its resources.
-    """
+    """Return `status.state`. A suspended job keeps the state `before` until it has released its pods."""
     if memory.phase != "Suspended":
         return memory.phase
     return _suspended_by(memory) or before
 
 
 def _suspended_by(memory: JobStatus) -> str:
-    """Return "Queued" if a queue has suspended the job, or "Suspended" if the user has.
-
-    The result is empty if the job is not suspended, or while one of its pods still runs.
-    """
+    """Return "Queued" or "Suspended", once the job is suspended and none of its pods runs."""
     suspension_reasons = [c.reason for c in memory.conditions if c.type == "Suspended" and c.status == "True"]
     if not suspension_reasons:
         return ""
@@ -187,10 +165,7 @@ def is_aggregator_silent(conditions: Sequence[AnyCondition]) -> bool:
 
 
 def live_workers_if_known(last_reported: int, conditions: Sequence[AnyCondition]) -> int | None:
-    """Return the number of live workers, or None if it is unknown.
-
-    It is unknown if the aggregator does not respond, but the job may still be training.
-    """
+    """Return the number of live workers; None if the aggregator is silent but the job may be training."""
     if not is_aggregator_silent(conditions):
         return last_reported
     has_stopped = any((condition.type, condition.status) == ("Ready", "False") for condition in conditions)
@@ -254,12 +229,7 @@ def _ranks(memory: JobStatus, view: JobObservation) -> list[dict[str, Any]]:
 
 
 def _lost_seconds(memory: JobStatus, verdict: WorkerHealth) -> float | None:
-    """Return the seconds that a slow worker has cost the job, or None if that is unknown.
-
-    This is the figure in `verdict`, the assessment of the worker's health, on which the straggler rule
-    BreakEven has decided. The rule Threshold has no such figure, so it is then taken from the aggregator's
-    last progress report.
-    """
+    """Return a worker's lost time from its verdict or, under the rule Threshold, from the last progress."""
     if verdict.lost_seconds is not None:
         return round(verdict.lost_seconds, 1)
     breakdown = memory.progress.time_breakdown if memory.progress is not None else None
@@ -331,20 +301,13 @@ def _shard(memory: JobStatus, view: JobObservation, history: RankHistory) -> Sha
 
 
 def live_shards(memory: JobStatus) -> list[ShardStatus]:
-    """Return the shards that hold a part of the model's parameters for the current aggregator.
-
-    `memory` is the job's internal state, which has the aggregator's last report.
-    """
+    """Return the shards that hold a part of the model's parameters for the current aggregator."""
     reported = memory.progress.shards if memory.progress is not None and _is_current(memory) else ()
     return [shard for shard in reported if shard.state in ("Live", "Leaving")]
 
 
 def _replica_fields(view: JobObservation, id_: ReplicaId, history: RankHistory) -> dict[str, Any]:
-    """Return the fields that describe one worker or shard in a job's `status`.
-
-    They are the pod, its node and phase, the failure counts, and the attempt number, which rises with each
-    replacement.
-    """
+    """Return the fields that describe one worker or shard in a job's `status`."""
     phase, pod, node = _pod(view, id_)
     return {
         "attempt": id_.attempt,
@@ -358,7 +321,6 @@ def _replica_fields(view: JobObservation, id_: ReplicaId, history: RankHistory) 
 
 
 def _pod(view: JobObservation, id_: ReplicaId) -> tuple[str, str, str]:
-    """Return the phase, name and node of a replica's pod, or ("Absent", "", "") if it has none."""
     replica = next((r for r in view.replicas if r.id == id_), None)
     if replica is None:
         return "Absent", "", ""
@@ -406,10 +368,7 @@ def remaining_seconds(memory: JobStatus) -> float | None:
 
 
 def _stored(fields: Struct, **overrides: object) -> dict[str, Any]:
-    """Convert a section of a job's `status` to JSON data, with `overrides` applied.
-
-    Values that are unset, empty or not finite are left out.
-    """
+    """Convert a section of `status` to JSON data, without values that are unset, empty or not finite."""
     data = to_builtins(fields) | overrides
     stored: dict[str, Any] = finite(
         {key: value for key, value in data.items() if value not in (None, "", {})}
@@ -418,10 +377,7 @@ def _stored(fields: Struct, **overrides: object) -> dict[str, Any]:
 
 
 def finite(value: Any) -> Any:
-    """Return JSON-like data without NaN and infinity.
-
-    In a list they become None, and in a mapping their keys are dropped.
-    """
+    """Remove NaN and infinity from JSON-like data. In a list they become None."""
     if isinstance(value, dict):
         return {key: finite(item) for key, item in value.items() if not _is_non_finite(item)}
     if isinstance(value, list | tuple):  # a tuple would never equal the list that the API server returns

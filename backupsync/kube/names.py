@@ -20,36 +20,28 @@ RANK_LABEL: Final = f"{GROUP}/rank"
 ATTEMPT_LABEL: Final = f"{GROUP}/attempt"
 """The pod label with a replica's attempt number, which rises with each replacement."""
 PLACEHOLDER_LABEL: Final = f"{GROUP}/placeholder-for"
-"""The label of a placeholder pod, which reserves room on a node for a replica that is about to move. Its
-value is that replica's role."""
+"""The label of a placeholder, whose value is the role for which it holds room."""
 CLASS_ANNOTATION: Final = f"{GROUP}/storage-class"
-"""The annotation on a job's checkpoint PVC that records which storage class the job's PVC template specified,
-if any."""
+"""On a checkpoint PVC, the storage class that the job's template specified, if any."""
 RESUME_ANNOTATION: Final = f"{GROUP}/resume-from"
-"""An annotation of a checkpoint PVC. It holds the value that a new job must give `checkpoint.resumeFrom` to
-continue the last job that has trained on that PVC."""
+"""On a checkpoint PVC, the `checkpoint.resumeFrom` that continues the last job that trained there."""
 RUN_DIRECTORY_ANNOTATION: Final = f"{GROUP}/run-directory"
-"""The annotation on a checkpoint PVC that records the `checkpoint.runDirectory` of the last job that has
-trained there, if it had one."""
+"""On a checkpoint PVC, the `checkpoint.runDirectory` of that job, if it had one."""
 INSTANCE_LABEL: Final = "app.kubernetes.io/instance"
-"""The standard Kubernetes instance label, whose value is the job's name. Set it only on objects with an owner
-reference, because Argo CD would assign any other object to the Application of that name."""
+"""Set it only with an owner reference, or Argo CD assigns the object to the Application of that name."""
 TRACKING_LABELS: Final = (INSTANCE_LABEL, "argocd.argoproj.io/instance")
-"""The labels by which Argo CD assigns objects to an Application: its default, and the alternative that its
-documentation recommends."""
+"""The labels by which Argo CD assigns objects: its default, and the alternative that it recommends."""
 MANAGED_BY_LABEL: Final = "app.kubernetes.io/managed-by"
 MANAGED_BY: Final = "backupsync-operator"
 OPERATOR_SELECTOR: Final = "app.kubernetes.io/name=backupsync,app.kubernetes.io/component=operator"
-"""The label selector for the operator's own pods. It includes the component, because the name label alone
-would also match the pods of every job."""
+"""Selects the operator's own pods. The name label alone would also match those of every job."""
 
 WIRE_PORT: Final = 5555
 """The aggregator's ZeroMQ port if `spec.aggregation.wire.port` is 0."""
 SHARD_CONTROL_PORT: Final = 5556
 """The aggregator's ZeroMQ port for its shards."""
 SHARD_WIRE_PORT: Final = 5557
-"""A shard's ZeroMQ port for the workers. It differs from the aggregator's ports, so that both can run on one
-node with hostNetwork."""
+"""It differs from the aggregator's ports, so that both can run on one node with hostNetwork."""
 HTTP_PORT: Final = 8080
 """The port on which the aggregator serves /status, /control, /metrics and /healthz."""
 METRICS_PORT: Final = 8081
@@ -60,8 +52,7 @@ RENDEZVOUS_PORT: Final = 29500
 KEY_DIRECTORY: Final = "/var/run/backupsync/key"
 """Mount path of the job's Secret. The file `key` holds the key as 64 hex digits."""
 SCRATCH_DIRECTORY: Final = "/var/run/backupsync/scratch"
-"""The mount path of an emptyDir for files that must survive a container restart, such as the trace and the
-count of the container's starts."""
+"""An emptyDir for files that must survive a container restart, such as the trace."""
 WORKING_DIRECTORY: Final = f"{SCRATCH_DIRECTORY}/work"
 """The workers' working directory, in an emptyDir, if the code was uploaded. DDP workers do not use it."""
 INSTALLER_DIRECTORY: Final = f"{SCRATCH_DIRECTORY}/installer"
@@ -69,8 +60,7 @@ INSTALLER_DIRECTORY: Final = f"{SCRATCH_DIRECTORY}/installer"
 CHECKPOINT_VOLUME: Final = "backupsync-checkpoint"
 CHECKPOINT_DIRECTORY: Final = "/var/run/backupsync/checkpoint"
 WARM_START_DIRECTORY: Final = "/var/run/backupsync/earlier"
-"""Where the aggregator's pod mounts the PVC with the checkpoints that the job starts from
-(`checkpoint.from`)."""
+"""Where the aggregator's pod mounts the PVC of `checkpoint.from`."""
 PROGRAM_DIRECTORY: Final = pods.PROGRAM_DIRECTORY
 PROGRAM_VOLUME: Final = pods.PROGRAM_VOLUME
 ARCHIVE_DIRECTORY: Final = "/var/run/backupsync/archive"
@@ -78,8 +68,7 @@ ARCHIVE_DIRECTORY: Final = "/var/run/backupsync/archive"
 ARCHIVE_KEY: Final = "project.tar.gz"
 """The key under which a ConfigMap holds the archive of an uploaded project."""
 UPLOAD_CONTAINER: Final = "upload"
-"""The name of the container to which `backupsync submit` sends a project's archive. Its command ends with the
-archive's path."""
+"""The container to which `backupsync submit` sends an archive, whose path ends its command."""
 UPLOAD_COMMAND: Final = ("python3", "-P", "-m", "backupsync.upload")
 PLACEHOLDER_CONTAINER: Final = "placeholder"
 PLACEHOLDER_MOUNTS: Final = "/var/run/backupsync/volumes"
@@ -92,10 +81,7 @@ _PLACEHOLDER: Final = re.compile(r".+-placeholder-([0-9]+)")
 
 
 def pod_name(job: str, replica: ReplicaId) -> str:
-    """Return `JOB-worker-RANK-ATTEMPT`, `JOB-shard-INDEX-ATTEMPT`, or `JOB-aggregator-ATTEMPT`.
-
-    ATTEMPT is a number that rises with each replacement, so a new pod never has its predecessor's name.
-    """
+    """Return `JOB-worker-RANK-ATTEMPT`, `JOB-shard-INDEX-ATTEMPT`, or `JOB-aggregator-ATTEMPT`."""
     if replica.role == "aggregator":
         return f"{job}-{replica.role}-{replica.attempt}"
     return f"{job}-{replica.role}-{replica.rank}-{replica.attempt}"
@@ -116,10 +102,7 @@ def placeholder_name(job: str, number: int) -> str:
 
 
 def placeholder_number(pod: str) -> int | None:
-    """Return the number in the name of a placeholder pod, or None for any other pod's name.
-
-    A placeholder pod reserves room on a node for a replica that is about to move.
-    """
+    """Return the number in the name of a placeholder pod, or None for any other pod's name."""
     match = _PLACEHOLDER.fullmatch(pod)
     return int(match[1]) if match else None
 
@@ -139,20 +122,13 @@ def service_name(job: str, role: Role = "aggregator") -> str:
 
 
 def rendezvous_host(namespace: str, job: str) -> str:
-    """Return a format string for the host name of a DDP job's worker 0, with the field `{attempt}`.
-
-    Fill in the number that ends that worker's pod name. It rises whenever the pod is replaced, so each new
-    pod has a new host name, and no DNS cache is stale.
-    """
+    """Return worker 0's host name with the field `{attempt}`. Each pod has its own, so no cache is stale."""
     pod_prefix = pod_name(job, ReplicaId("worker", 0, 0)).removesuffix("0")
     return f"{pod_prefix}{{attempt}}.{service_name(job, 'worker')}.{namespace}.svc"
 
 
 def rendezvous(namespace: str, job: str, attempt: int) -> str:
-    """Return HOST:PORT at which a DDP job's ranks meet, which is an address of worker 0's pod.
-
-    `attempt` is the number that ends that pod's name, and rises whenever the pod is replaced.
-    """
+    """Return HOST:PORT at which a DDP job's ranks meet, in worker 0's pod of this `attempt`."""
     return f"{rendezvous_host(namespace, job).format(attempt=attempt)}:{RENDEZVOUS_PORT}"
 
 
@@ -162,11 +138,8 @@ def network_policy_name(job: str, uid: str) -> str:
 
 
 def secret_name(job: str, uid: str, renewed_id: str = "") -> str:
-    """Return the name of the Secret with a job's authentication key.
-
-    `renewed_id` is the key's ID if it has replaced the job's first key. The name contains part of the UID, so
-    that a new job does not adopt the Secret of a deleted one, which the operator cannot read.
-    """
+    """Return the name of the Secret with a job's key. `renewed_id` is the ID of any key but the first."""
+    # With the UID, a new job does not adopt a deleted one's Secret, which the operator cannot read.
     first = f"{job}-key-{uid[:8]}"
     return f"{first}-{renewed_id}" if renewed_id else first
 
@@ -192,19 +165,12 @@ def variables_name(job: str) -> str:
 
 
 def upload_name(job: str) -> str:
-    """Return the name of the pod that receives a large uploaded project.
-
-    A PVC that holds only the project has the same name.
-    """
+    """Return the name of the pod that receives a large project, and of a PVC that holds only that."""
     return f"{job}-upload"
 
 
 def job_labels(job: str, uid: str) -> dict[str, str]:
-    """Return the labels of a job's objects.
-
-    The caller must remove the instance label from an object without an owner reference, because Argo CD would
-    assign that object to an Application.
-    """
+    """Return the labels of a job's objects. Remove `INSTANCE_LABEL` from one without an owner reference."""
     return {
         "app.kubernetes.io/name": "backupsync",
         INSTANCE_LABEL: job,

@@ -30,8 +30,7 @@ _NO_WORKER: Final = {
         "set PATH or securityContext.runAsUser in the container"
     ),
 }
-"""The errors that Python and the container runtimes print when an image cannot run a worker at all. Each
-regular expression maps to a text with the cause and the remedy."""
+"""The cause and remedy for each error of Python or a runtime about an image that cannot run a worker."""
 _NO_AGGREGATOR: Final = re.compile(r"\A\S*python[\d.]*: .*No module named '?backupsync_aggregator('\))?\Z")
 
 
@@ -98,10 +97,7 @@ def node_restarted(pod: Mapping[str, Any], name: str) -> bool:
 
 
 def unsuitable_image(role: Role, container: Status) -> str:
-    """Return the cause and the remedy if a container exited because its image cannot run the job.
-
-    The result is empty in any other case.
-    """
+    """Return the cause and the remedy if a container exited because its image cannot run the job."""
     text = termination_message(state(container, "terminated"))
     image = container.get("image") or "of this container"
     if role == "worker":
@@ -120,20 +116,13 @@ def unsuitable_image(role: Role, container: Status) -> str:
 
 
 def newest_init_container(status: Status) -> Status:
-    """Return the init container that started last; empty if none has.
-
-    They start in order, so this is the one that blocks or failed the pod. Earlier ones have completed or are
-    native sidecars, whose exit codes only show that the kubelet stopped them.
-    """
+    """Return the init container that started last, and so blocks or failed the pod; empty if none has."""
     started = [c for c in status.get("initContainerStatuses") or () if has_started(c)]
     return started[-1] if started else {}
 
 
 def waiting_reason(status: Status, name: str) -> WaitingReason | None:
-    """Return what keeps the container `name` of a scheduled pod from starting.
-
-    The result is None if the pod's `status` shows nothing but a normal start.
-    """
+    """Return what keeps the container `name` of a scheduled pod from starting."""
     if (main_waiting := _waiting(container_status(status, name))) is not None:
         return main_waiting
     for container in status.get("initContainerStatuses") or ():

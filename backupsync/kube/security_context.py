@@ -12,20 +12,13 @@ USER: Final = 65532
 
 
 def pod_security(given: Mapping[str, Any], *, openshift: bool) -> dict[str, Any]:
-    """Return a pod's security context `given`, with defaults for `fsGroup` and its change policy added.
-
-    On OpenShift, which assigns group IDs itself, there is no default `fsGroup`.
-    """
+    """Return a pod's security context `given`, with defaults for `fsGroup` and its change policy added."""
     group = {} if openshift else {"fsGroup": USER}
     return {**group, "fsGroupChangePolicy": "OnRootMismatch", **given}
 
 
 def without_fs_group(security: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a pod's security context with its `fsGroup` turned into a supplemental group.
-
-    The kubelet then changes no permissions on the pod's volumes. The pod can still write to a volume that an
-    earlier pod has given that group.
-    """
+    """Turn `fsGroup` into a supplemental group, so that the kubelet changes no volume's permissions."""
     result = {key: value for key, value in security.items() if key != "fsGroup"}
     groups = result.get("supplementalGroups") or []
     group = security.get("fsGroup") or USER
@@ -37,12 +30,7 @@ def without_fs_group(security: Mapping[str, Any]) -> dict[str, Any]:
 def container_security(
     given: Mapping[str, Any], pod: Mapping[str, Any], *, openshift: bool
 ) -> dict[str, Any]:
-    """Return a container's security context `given`, with BackupSync's restrictive defaults added.
-
-    A default is left out if `given` or the pod's security context, `pod`, sets that field, or if it conflicts
-    with `privileged` or `runAsUser: 0`. With `openshift`, there is no default user or group ID, since
-    OpenShift assigns those.
-    """
+    """Add restrictive defaults to a container's security context, unless they conflict with it or `pod`."""
     defaults: dict[str, Any] = {
         "runAsNonRoot": True,
         **({} if openshift else {"runAsUser": USER, "runAsGroup": USER}),

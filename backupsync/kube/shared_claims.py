@@ -67,10 +67,7 @@ class Conflict(NamedTuple):
 
 
 def attach_read_only(pod_spec: dict[str, Any]) -> None:
-    """Set `readOnly` on each volume of `pod_spec` whose mounts are all read-only, in place.
-
-    The kubelet then does not apply the pod's `fsGroup` to the files.
-    """
+    """Set `readOnly` on each volume whose mounts are all read-only, so that `fsGroup` does not apply."""
     read_only = {volume for volume, _ in _mounts(pod_spec)} - _writable_volumes(pod_spec)
     for volume in pod_spec["volumes"]:
         if _user_volume(volume) in read_only:
@@ -79,10 +76,7 @@ def attach_read_only(pod_spec: dict[str, Any]) -> None:
 
 
 def applies_fs_group(spec: Mapping[str, Any], policy: str | None) -> bool:
-    """Whether the kubelet applies `fsGroup` to a PersistentVolume with this `spec`, or an inline CSI volume.
-
-    `policy` is the `fsGroupPolicy` of its CSIDriver, if it has one.
-    """
+    """Whether the kubelet applies `fsGroup` to a volume. `policy` is its CSIDriver's `fsGroupPolicy`."""
     if "csi" not in spec:
         return not any(source in spec for source in _UNTOUCHED_SOURCES)
     if policy in ("File", "None"):
@@ -101,8 +95,7 @@ def omits_fs_group(
 ) -> bool:
     """Whether a role's pods get no default `fsGroup`, so that a user's volume keeps its permissions.
 
-    `default_annotations` are the operator's for that role, and `untouched` are the volumes to which the
-    kubelet is known to apply no `fsGroup`.
+    `untouched` are the volumes to which the kubelet is known to apply none.
     """
     choice = _choice(job, role, default_annotations)
     at_risk = _volumes_at_risk(job, role)
@@ -178,10 +171,7 @@ def _choice(job: BackupSyncJob, role: Role, default_annotations: Mapping[str, st
 
 
 def _new_volume(job: BackupSyncJob, role: Role, *, has_written_claim: bool) -> str:
-    """Describe a volume that is created for a role's pods; empty if there is none.
-
-    A PVC for the uploaded project does not count, because the upload's own pod makes it writable.
-    """
+    """Describe a volume that is created for a role's pods, if any. An upload's is already writable."""
     if _mounts_own_claim(job, role) and not has_written_claim:
         return f"the job's own claim {names.claim_name(job.metadata.name)}"
     for volume, mount in _mounted(pod_spec_of(job, role)):
@@ -206,10 +196,7 @@ def _sets_fs_group(job: BackupSyncJob, role: Role) -> bool:
 
 
 def _inherits_fs_group(job: BackupSyncJob, role: Role) -> bool:
-    """Whether a role's pods take their `fsGroup` from the template of the role that writes the checkpoints.
-
-    They do if they share that role's checkpoint storage, and its template sets an `fsGroup`.
-    """
+    """Whether a role's pods take their `fsGroup` from the template of the checkpoints' writer."""
     writer = checkpoint_location(job, "").role
     has_own_context = role == "shard" and "securityContext" in pod_spec_of(job, role)
     inherits = role != writer and writes_checkpoints(job, role) and not has_own_context

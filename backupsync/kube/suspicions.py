@@ -14,25 +14,19 @@ from backupsync.errors import BackupSyncError
 from backupsync.kube import names
 
 SUSPICIONS_ANNOTATION: Final = f"{names.GROUP}/suspected-nodes"
-"""The annotation on the operator's Lease that lists the nodes that jobs suspect of being slow or faulty, as a
-JSON list of `StoredSuspicion`."""
+"""On the operator's Lease, a JSON list of `StoredSuspicion`."""
 CLEARED_ANNOTATION: Final = f"{names.GROUP}/cleared-nodes"
-"""The annotation on the operator's Lease that lists the nodes that a user has cleared of suspicion. It is a
-JSON object that gives, for each node, the time of the latest evidence that was dismissed."""
+"""On that Lease, a JSON object with the time of the latest dismissed evidence for each cleared node."""
 MAX_SUSPICIONS: Final = 64
-"""The most records of suspected nodes that the operator's Lease stores. That keeps their annotation at about
-20 kB, which matters because every renewal of the Lease writes it again."""
+"""This keeps the annotation at about 20 kB. Every renewal of the Lease writes it again."""
 MAX_CLEARED_NODES: Final = 2 * MAX_SUSPICIONS
-"""The most nodes that the operator's Lease remembers as cleared of suspicion by a user. That is enough to
-clear all stored suspected nodes, and then as many again that jobs report in their place."""
+"""Enough to clear all stored nodes, and then as many again that jobs report in their place."""
 MAX_EVIDENCE_CHARACTERS: Final = 300
-"""The maximum length of the stored text that says why a node is suspected. It is enough for a sentence with a
-long node name."""
+"""Enough for a sentence with a long node name."""
 
 _LABEL: Final = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _NodeName = Annotated[str, Meta(pattern=rf"\A{_LABEL}(\.{_LABEL})*\Z", max_length=253)]
-"""A valid Kubernetes node name. It is validated because the API server would reject a pod whose affinity has
-an invalid one."""
+"""It is validated because the API server would reject a pod whose affinity has an invalid name."""
 _UnixTime = Annotated[float, Meta(ge=0, le=1e11)]
 """A Unix time in seconds, limited to a range that can be printed as a date."""
 
@@ -58,10 +52,7 @@ class MalformedAnnotation(BackupSyncError):  # noqa: N818 -- a state
 
 
 def read_suspicions(annotations: Mapping[str, str]) -> tuple[StoredSuspicion, ...]:
-    """Return the records of suspected nodes in a Lease's annotations, including expired and cleared ones.
-
-    Raises MalformedAnnotation.
-    """
+    """Return a Lease's suspicions, including expired and cleared ones. Raises MalformedAnnotation."""
     text = annotations.get(SUSPICIONS_ANNOTATION) or "[]"
     try:
         return msgspec.json.decode(text, type=tuple[StoredSuspicion, ...])
@@ -70,10 +61,7 @@ def read_suspicions(annotations: Mapping[str, str]) -> tuple[StoredSuspicion, ..
 
 
 def read_cleared(annotations: Mapping[str, str]) -> dict[str, float]:
-    """Return the nodes that a user has cleared of suspicion, from a Lease's annotations.
-
-    Each maps to the Unix time of the latest evidence that was dismissed. Raises MalformedAnnotation.
-    """
+    """Return a Lease's cleared nodes; see `CLEARED_ANNOTATION`. Raises MalformedAnnotation."""
     text = annotations.get(CLEARED_ANNOTATION) or "{}"
     try:
         return msgspec.json.decode(text, type=dict[str, float])
@@ -82,10 +70,7 @@ def read_cleared(annotations: Mapping[str, str]) -> dict[str, float]:
 
 
 def is_readable(suspicion: StoredSuspicion) -> bool:
-    """Whether this record of a suspected node is valid, so that it could be read back from the Lease.
-
-    Its constructor does not validate the fields.
-    """
+    """Whether a record could be read back from the Lease. Its constructor validates nothing."""
     try:
         msgspec.json.decode(msgspec.json.encode(suspicion), type=StoredSuspicion)
     except msgspec.DecodeError:
@@ -94,23 +79,17 @@ def is_readable(suspicion: StoredSuspicion) -> bool:
 
 
 def is_in_force(suspicion: StoredSuspicion, cleared: Mapping[str, float], now: float) -> bool:
-    """Whether a node is still suspected: the record has not expired at `now`, and no user has cleared it.
-
-    `cleared` maps nodes to the Unix time of the latest evidence that a user has dismissed.
-    """
+    """Whether a suspicion has neither expired nor been cleared by a user."""
     dismissed = suspicion.node in cleared and suspicion.found_at <= cleared[suspicion.node]
     return now < suspicion.expires_at and not dismissed
 
 
 def with_cleared(cleared: Mapping[str, float], suspicions: Iterable[StoredSuspicion]) -> dict[str, float]:
-    """Return the mapping `cleared`, with the nodes of `suspicions` marked as cleared of suspicion.
-
-    That also dismisses all earlier evidence against these nodes. Each node maps to the time of its evidence
-    and not to the present, so the client's clock does not matter. Only the last `MAX_CLEARED_NODES` are kept.
-    """
+    """Dismiss `suspicions` and all earlier evidence against their nodes. Only the last ones are kept."""
     result = dict(cleared)
     for suspicion in suspicions:
         earlier = result.pop(suspicion.node, 0.0)
+        # With the time of the evidence, and not the present, the client's clock does not matter.
         result[suspicion.node] = max(earlier, suspicion.found_at)
     return dict(list(result.items())[-MAX_CLEARED_NODES:])
 

@@ -16,21 +16,17 @@ from backupsync.spec.pods import RoleSpec, gpus_in
 from backupsync.spec.quantities import is_quantity
 
 _TYPO_SIMILARITY: Final = 0.85
-"""The `difflib` similarity, from 0 to 1, from which an unknown name in a template counts as a typo of a known
-Kubernetes field."""
+"""The `difflib` similarity from which an unknown name counts as a typo of a known field."""
 _REJECTED_SIMILARITY: Final = 0.6
-"""The `difflib` similarity, from 0 to 1, from which a known field is suggested for one that the API server
-has rejected. It can be low, as the name is then certain to be wrong."""
+"""The same for a field that the API server has rejected. It can be low, as that is certainly wrong."""
 _ROLES: Final[tuple[Role, ...]] = ("worker", "aggregator", "shard")
 _MAPPINGS: Final = ("securityContext", "resources")
 _LISTS: Final = ("env", "ports", "volumeMounts")
 _USER_FIELDS: Final = ("runAsUser", "runAsGroup", "runAsNonRoot", "fsGroup", "supplementalGroups")
 ADDED_ANNOTATION: Final = "backupsync.dev/added-container"
-"""The annotation that marks a worker pod template in which `backupsync submit`, and not the user, has added
-the container `worker`."""
+"""Marks a template to which `backupsync submit`, and not the user, has added the container `worker`."""
 _TRAINING_NAMES: Final = ("pytorch", "trainer", "train", "training", "node", "master", "main")
-"""Common names of the training container in other operators' manifests. A container with such a name is
-probably meant as the pod's main container, which must be named after its role."""
+"""Other operators' names for the training container, which here must be named after its role."""
 TEMPLATE_REASONS: Final = (
     reasons.CONTAINER_MISNAMED,
     reasons.NO_CLUSTER_DNS,
@@ -45,8 +41,7 @@ class UnknownField(NamedTuple):
     path: str
     """The field's path, such as `spec.worker.template.spec.nodeSelecter`."""
     meant: str
-    """The name of the Kubernetes field that the user meant, if the unknown one is clearly a typo; otherwise
-    empty."""
+    """The field that the user meant, if this is clearly a typo; otherwise empty."""
 
     def __str__(self) -> str:
         return f"{self.path}: unknown" + (f", did you mean `{self.meant}`?" if self.meant else "")
@@ -67,10 +62,7 @@ def _unknown_in_template(at: str, template: Mapping[str, Any] | None, kind: str)
 
 
 def unknown_fields_at(at: str, given: Any, kind: str) -> Iterator[UnknownField]:
-    """Yield the fields in `given`, at any depth, that the Kubernetes type `kind` does not have.
-
-    `at` is the path of `given` in the manifest.
-    """
+    """Yield the fields in `given`, at any depth, that the Kubernetes type `kind` does not have."""
     if isinstance(given, list):
         for index, item in enumerate(given):
             yield from unknown_fields_at(f"{at}[{index}]", item, kind)
@@ -101,10 +93,7 @@ def suggest_field(name: str, known_fields: Mapping[str, str]) -> str:
 
 
 def suggest_field_at(path: list[str], kind: str) -> str:
-    """Return the known field that is most like one that the API server has rejected; empty if none is.
-
-    `path` leads to the rejected field from the Kubernetes type `kind`.
-    """
+    """Return the known field that is most like one that the API server has rejected; empty if none is."""
     *parents, name = path
     for parent in parents:
         kind = fields_of(kind).get(parent, "")
@@ -114,10 +103,7 @@ def suggest_field_at(path: list[str], kind: str) -> str:
 
 
 def fields_of(kind: str) -> Mapping[str, str]:
-    """Return the field names of a Kubernetes type, such as PodSpec, each with the name of its own type.
-
-    They come from `fields.json`, which is generated from the models of the Kubernetes client.
-    """
+    """Return the fields of a Kubernetes type with their types, from the generated `fields.json`."""
     return _table().get(kind, {})
 
 
@@ -129,10 +115,7 @@ def _table() -> dict[str, dict[str, str]]:
 
 
 def check_fields(job: BackupSyncJob) -> tuple[list[Problem], list[str]]:
-    """Check the job's pod and PVC templates against the Kubernetes schema, and return (errors, warnings).
-
-    Clear typos and invalid quantities are errors. Any other unknown field is a warning.
-    """
+    """Check the job's pod and PVC templates against the Kubernetes schema, and return (errors, warnings)."""
     unknown = list(unknown_fields(job))
     errors = [
         Problem(field.path, "", f"Kubernetes has no such field: did you mean `{field.meant}`?")
@@ -168,10 +151,7 @@ def _unknown_field_warning(field: UnknownField) -> str:
 
 
 def gpu_warnings(job: BackupSyncJob) -> Iterator[str]:
-    """Yield a warning if a worker has fewer GPUs than processes, or several GPUs and no `processes` set.
-
-    A worker without GPUs gets no warning.
-    """
+    """Yield a warning if a worker has fewer GPUs than processes, or several GPUs and no `processes` set."""
     worker = job.spec.worker
     gpus = gpus_in(worker.template)
     if worker.processes is None and gpus > 1:
@@ -212,10 +192,7 @@ def template_warnings(job: BackupSyncJob) -> Iterator[Remark]:
 
 
 def _misnamed(job: BackupSyncJob, role: Role) -> list[str]:
-    """Return the names of the containers in a role's template that may be its misnamed main container.
-
-    The main container must be named after the role. Any other runs as a sidecar.
-    """
+    """Return the names of the containers in a role's template that may be its misnamed main container."""
     template = template_of(job, role)
     main_container = container_of(job, role)
     others = [c["name"] for c in pod_spec_of(job, role).get("containers") or () if c["name"] != role]
@@ -257,10 +234,7 @@ def container_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
 
 
 def user_of(job: BackupSyncJob, role: Role) -> dict[str, Any]:
-    """Return the user and group settings, such as `runAsUser` and `fsGroup`, in a role's pod template.
-
-    Those of the main container's security context override those of the pod's.
-    """
+    """Return the user and group settings, such as `runAsUser` and `fsGroup`, in a role's pod template."""
     user: dict[str, Any] = {}
     for section in (pod_spec_of(job, role), container_of(job, role)):  # the container's fields win
         context = section.get("securityContext") or {}
