@@ -122,11 +122,7 @@ class CommonMetrics:
         self.iteration_seconds.observe(max(0.0, line.seconds))
 
     def set_ddp(self, counters: RunCounters, backups: int, placement: Placement) -> None:
-        """Update a DDP job's metrics: computed and skipped backward passes, time saved, and node names.
-
-        The time is the seconds that skipping has saved. If `backups`, the number of backup workers, is 0, it
-        is what one would have saved.
-        """
+        """Update a DDP job's metrics: computed and skipped backward passes, time saved, and node names."""
         passes = {rank: (outcomes.passes, outcomes.skipped) for rank, outcomes in counters.ranks.items()}
         self.ddp.publish(passes, counters.saving(backups))
         self._placement.publish(placement)
@@ -137,11 +133,7 @@ class CommonMetrics:
             self.phase.labels(phase).set(phase == current)
 
     def set_workers(self, counts: dict[str, int]) -> None:
-        """Set the gauge of the number of workers in each state.
-
-        The keys of `counts` are Live, Candidate (a replacement that has yet to take over), Lost and Fenced
-        (locked out after being replaced). A missing one counts as 0.
-        """
+        """Set the number of Live, Candidate, Lost and Fenced workers. A missing state counts as 0."""
         for state in _STATES:
             self.workers.labels(state).set(counts.get(state, 0))
 

@@ -25,8 +25,7 @@ _SLOW_WORKER_GAUGES: Final = {
     "slow_seconds": ("seconds", "How long the worker has been slow. Fast time in between drains it."),
     "lost_seconds": ("lost_seconds", "The time that the job has lost to the worker. Fast time drains it."),
 }
-"""Maps NAME in each gauge `backupsync_worker_NAME` to the field of `SlowWorker` that it exports, and to its
-help text."""
+"""The field of `SlowWorker` and the help text for each gauge `backupsync_worker_NAME`."""
 _P = ParamSpec("_P")
 
 
@@ -35,8 +34,7 @@ class Placement(NamedTuple):
 
     workers: Mapping[int, str]
     missing_ranks: Mapping[int, str]
-    """The node names of the ranks that a hung job is waiting for, by their rank in the script's process
-    group."""
+    """The nodes of the ranks that a hung job is waiting for, by their rank in the process group."""
 
 
 class OptionalMetrics(Collector, Generic[_P]):
@@ -48,16 +46,11 @@ class OptionalMetrics(Collector, Generic[_P]):
     def __init__(self, families: Callable[_P, Iterable[Metric]], *args: _P.args, **kwargs: _P.kwargs) -> None:
         self._families = families
         self.describe = partial(families, *args, **kwargs)
-        """A function that yields every metric family, so that the Prometheus registry knows their names from
-        the start."""
+        """Yields every metric family, so that the registry knows their names from the start."""
         self._latest: Callable[[], Iterable[Metric]] = tuple
 
     def publish(self, *args: _P.args, **kwargs: _P.kwargs) -> None:
-        """Set the values that Prometheus scrapes export from now on.
-
-        Each scrape builds the metrics in its own thread, by calling the collector's function `families` with
-        these arguments.
-        """
+        """Set the arguments with which each scrape calls `families` from now on, in its own thread."""
         self._latest = partial(self._families, *args, **kwargs)
 
     def collect(self) -> Iterable[Metric]:
@@ -66,11 +59,7 @@ class OptionalMetrics(Collector, Generic[_P]):
 
 
 def ddp_families(ranks: Mapping[int, tuple[int, int]], saved_seconds: float) -> Iterator[Metric]:
-    """Yield the metrics of a DDP job; `ranks` holds each worker's total and skipped backward passes.
-
-    `saved_seconds` is the estimated time saved over plain DDP or, in a job without backup workers, the time
-    that one would have saved.
-    """
+    """Yield the metrics of a DDP job; `ranks` holds each worker's total and skipped backward passes."""
     passes = CounterMetricFamily(
         "backupsync_ddp_backward_passes",
         "Backward passes of a DDP job's workers, by outcome (computed or skipped).",
@@ -151,10 +140,7 @@ def _slow_worker_families(slow: SlowWorkers) -> Iterator[Metric]:
 
 
 def hang_families(hang: Hang | None, members: Sequence[MemberStatus]) -> Iterator[Metric]:
-    """Yield the gauges of how long a DDP job has been hanging, and how long each worker has been silent.
-
-    They have no samples while the job is not hanging, or no worker is silent.
-    """
+    """Yield the gauges of how long a DDP job has been hanging, and how long each worker has been silent."""
     missing = GaugeMetricFamily(
         "backupsync_ddp_hang_seconds",
         "How long a DDP job has been hanging, for up to 16 missing ranks of the script's process group.",

@@ -23,20 +23,15 @@ from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership
 from backupsync.wire.messages import Outcome, Reason
 
 LOOK_BACK: Final = 64
-"""The number of iterations by which a gradient may be late and still count in the statistics of arrival
-times."""
+"""By how many iterations a gradient may be late and still count in the arrival times."""
 _AWAY: Final = frozenset({"lost", "fenced", "released", "restart", "exhausted"})
-"""The `event` values of a trace's `membership` lines after which a worker computes nothing until it
-rejoins."""
+"""The `membership` events after which a worker computes nothing until it rejoins."""
 _CLOSE_ENOUGH: Final = 1e-6
 """Tolerance for rounding errors in timestamps, in seconds."""
 
 
 class WindowBuilder:
-    """Groups a job's trace lines into windows of consecutive iterations, and computes their statistics.
-
-    A window closes once it has both `iterations` iterations and `seconds` seconds.
-    """
+    """Groups trace lines into windows of at least `iterations` and `seconds`, and computes statistics."""
 
     def __init__(self, iterations: int, seconds: float, *, is_async: bool) -> None:
         self._iterations = iterations
@@ -46,20 +41,16 @@ class WindowBuilder:
         self._done = 0
         """The number of iterations that have completed since this aggregator process started."""
         self._opened = 0
-        """The number of iterations that had completed in this process when the current metrics window
-        began."""
+        """The value of `_done` when the current window began."""
         self._began: float | None = None
-        """When the current metrics window began; None until the first iteration completes."""
+        """When the current window began; None until the first iteration completes."""
         self._tallies: dict[MemberId, WorkerTally] = {}
         self._waiting: dict[MemberId, float] = {}
-        """The time at which each worker joined. It is kept only until the first iteration completes, to tell
-        who was present for all of that iteration."""
+        """When each worker joined, to tell who was present for all of the first iteration."""
         self._accepted: dict[MemberId, float] = {}
-        """The workers whose gradient was accepted in the current iteration, in order of arrival, each with
-        its batch size as a fraction of a full one."""
+        """This iteration's accepted workers in order of arrival, each with its share of a full batch."""
         self._arrived: dict[int, int] = {}
-        """By recent iteration, how many of its gradients have arrived so far. An iteration is removed once a
-        worker abandons its gradient, as the order of later arrivals is then unknown."""
+        """The arrivals so far by recent iteration, until an abandoned gradient makes their order unknown."""
         self._times: BoundedSample[float] = BoundedSample()
         self._arrivals: dict[int, BoundedSample[float]] = {}
 
@@ -90,10 +81,7 @@ class WindowBuilder:
 
     @property
     def members(self) -> set[MemberId]:
-        """The IDs of the workers for which statistics are being collected.
-
-        Each is a rank and an attempt number, which rises with each replacement.
-        """
+        """The workers for which statistics are being collected."""
         return set(self._tallies)
 
     def forget(self, member: MemberId) -> None:
@@ -118,11 +106,7 @@ class WindowBuilder:
             tally.add(sample, line)
 
     def _arrival(self, line: Gradient) -> None:
-        """Record a gradient's arrival time under its position in its iteration's order of arrival.
-
-        The position is unknown, and nothing is recorded, once another gradient of that iteration was
-        abandoned.
-        """
+        """Record a gradient's arrival time under its place in the order of arrival, if that is known."""
         if line.outcome == Outcome.ACCEPTED and line.place is not None:
             self._add_arrival(line.place + 1, line.arrival_seconds)
         elif line.reason == Reason.LATE and line.iteration in self._arrived:
@@ -153,10 +137,7 @@ class WindowBuilder:
         return self._close(line.at)
 
     def _begin(self, at: float) -> None:
-        """Start the first metrics window at time `at`, when the first iteration began.
-
-        Workers that had joined by then count as present for all of that iteration.
-        """
+        """Start the first window. Workers that had joined by `at` are present for its first iteration."""
         self._began = at
         for member, since in self._waiting.items():
             if since <= at + _CLOSE_ENOUGH:
@@ -179,7 +160,6 @@ class WindowBuilder:
             self._waiting.pop(member, None)
 
     def _mark_present(self, tally: WorkerTally) -> None:
-        """Include a worker in the statistics of late gradients from the next iteration on."""
         tally.first = self._done + 1
         tally.evaluating = False
 
@@ -189,7 +169,6 @@ class WindowBuilder:
                 self._mark_present(tally)
 
     def _close(self, at: float) -> Window | None:
-        """End the current metrics window and return its statistics; None if it is still too short."""
         began = at if self._began is None else self._began
         iterations = self._done - self._opened
         seconds = at - began

@@ -19,8 +19,7 @@ from backupsync.metrics.window_stats import (
 _WORKER_LABELS: Final = ("rank", "attempt")
 _IN_WINDOW: Final = "in the worker's latest metrics window"
 _FIELDS: Final = {"id": "number", "window_id": "window", "window_samples": "samples"}
-"""Maps the end of a gauge's name to the field of `Window` or `MemberWindow` that it exports, where the two
-differ."""
+"""The field of `Window` or `MemberWindow` for the end of a gauge's name, where the two differ."""
 _JOB_GAUGES: Final = {
     "id": "Sequence number of the latest completed metrics window (a group of consecutive iterations), "
     "starting at 1 in each aggregator process.",
@@ -54,10 +53,7 @@ _TIMES: Final[dict[Part, str]] = {
 
 
 class WindowMetrics(Collector):
-    """A Prometheus collector of the job's and each worker's timings over the latest group of iterations.
-
-    The event loop writes them, and scrapes read them.
-    """
+    """A collector of the latest window's timings. The event loop writes them, and scrapes read them."""
 
     def __init__(self) -> None:
         self._latest: tuple[Window | None, dict[MemberId, MemberWindow]] = (None, {})

@@ -30,48 +30,35 @@ _COMPLETE: Final = frozenset({Reason.LATE.value, Reason.STALE.value, Reason.DUPL
 
 
 class MemberWindow(Struct, frozen=True, kw_only=True):
-    """One worker's timing statistics over one metrics window, a group of consecutive iterations.
-
-    A ratio is None if it is unknown.
-    """
+    """One worker's statistics over one window. A ratio is None if it is unknown."""
 
     window: int
-    """The sequence number of the metrics window (a group of consecutive iterations) that these statistics
-    cover."""
+    """The window's number."""
     start: int
-    """How often the worker's process has restarted within its pod. The statistics cover only its latest
-    process."""
+    """The worker's restarts in place. The statistics cover only its latest process."""
     samples: int
-    """The number of the worker's mini-batches that were timed to their end, on which `times` is based; 0 for
-    a hung worker."""
+    """The mini-batches that were timed to their end, on which `times` is based; 0 for a hung worker."""
     times: dict[Part, tuple[float, ...]] = {}
-    """For each measured kind of time (busy, compute, data, ...), its median and 90th percentile in
-    seconds."""
+    """The median and the 90th percentile of each part, in seconds."""
     late_ratio: float | None = None
-    """The fraction of the worker's iterations in which its gradient was late. That means that it was the last
-    one that the update needed (the N-th), came after that or not at all, or had a reduced batch size. None in
-    mode Async, or if the worker was present for less than half of the metrics window."""
+    """How often its gradient was the N-th, later, missing or of a reduced batch. None in mode Async."""
     accepted_ratio: float | None = None
-    """The fraction of the iterations for which the worker was present in which its gradient was accepted.
-    None if it was present for less than half of the metrics window."""
+    """Like `late_ratio`, it is None if the worker was present for less than half of the window."""
     cpu_ratio: float | None = None
     """The worker's CPU time divided by its step time. It may exceed 1 with several threads."""
     run_queue_ratio: float | None = None
-    """The time for which the worker's threads were runnable but waited for a CPU, divided by its step
-    time."""
+    """The time for which its threads waited for a CPU, divided by its step time."""
     throttled_ratio: float | None = None
     """The time for which the worker was throttled by its CPU limit (CFS quota), divided by its step time."""
     extra_busy_threads: int | None = None
-    """How many more busy threads the user's program runs in this worker than in a typical one; None if there
-    are none."""
+    """How many more busy threads it has than a typical worker; None if there are none."""
 
 
 class Window(Struct, frozen=True, kw_only=True):
-    """A job's timing statistics over one completed metrics window, a group of consecutive iterations."""
+    """A job's statistics over one completed window."""
 
     number: int
-    """The sequence number of this metrics window, a group of consecutive iterations. It starts at 1 in each
-    aggregator process."""
+    """It starts at 1 in each aggregator process."""
     iterations: int
     seconds: float
     iteration_seconds: tuple[float, ...]
@@ -79,8 +66,7 @@ class Window(Struct, frozen=True, kw_only=True):
     arrivals: tuple[tuple[int, float], ...]
     """(k, median seconds from an iteration's start to its k-th gradient), from k = 1; empty in Async."""
     members: dict[MemberId, MemberWindow]
-    """The statistics of each worker that was present for a whole iteration of the window, or completed a
-    mini-batch in it."""
+    """Each worker that was present for a whole iteration, or completed a mini-batch."""
 
 
 class BoundedSample(Generic[T]):
@@ -96,10 +82,7 @@ class BoundedSample(Generic[T]):
         self._limit = limit
 
     def add(self, value: T) -> None:
-        """Count a value, and keep it if it falls on the sampling interval, which is 1 at first.
-
-        A full sample drops every second value, and doubles that interval.
-        """
+        """Count a value, and keep it if it falls on the stride, which doubles whenever the sample is full."""
         if self.count % self._stride == 0:
             self.kept.append(value)
             if len(self.kept) >= self._limit:
@@ -109,10 +92,7 @@ class BoundedSample(Generic[T]):
 
 
 def quantiles(values: Iterable[float | None], shares: tuple[float, ...]) -> tuple[float, ...]:
-    """Return the quantiles `shares` (each from 0 to 1) of the durations in `values`; () if there are none.
-
-    Values that are None, negative or not finite are left out.
-    """
+    """Return the quantiles `shares`, from 0 to 1, of the valid durations in `values`, if any."""
     ascending = sorted(value for value in values if value is not None and is_duration(value))
     return tuple(quantile(ascending, share) for share in shares) if ascending else ()
 
@@ -133,12 +113,8 @@ class Sample(NamedTuple):
 
 
 def sample_of(line: Gradient) -> Sample | None:
-    """Return the times of a gradient's mini-batch, or None if they would bias the worker's statistics.
-
-    A mini-batch counts only if the worker was told in advance to finish it even if late, and did so. Others
-    may be abandoned when late, which would make a slow worker look fast. So would a reduced batch size, so
-    loading and computing are scaled to the full batch size.
-    """
+    """Return the times of a mini-batch, scaled to the full size, or None if they would be biased."""
+    # Other mini-batches may be abandoned when late, which would make a slow worker look fast.
     if not line.to_the_end or line.busy_seconds is None:
         return None
     complete = line.outcome == Outcome.ACCEPTED or (
@@ -158,11 +134,7 @@ def sample_of(line: Gradient) -> Sample | None:
 
 
 def _transfer_seconds(line: Gradient) -> float | None:
-    """Return the network time of a worker's step that did not overlap with computing or loading data.
-
-    It is the step time minus those two, or None if any is unknown. The worker cannot measure it, because a
-    send returns as soon as ZeroMQ has queued the data.
-    """
+    """Return the rest of a step. The worker cannot time it, as a send returns once ZeroMQ has queued it."""
     busy = line.busy_seconds
     compute = line.compute_seconds
     data = line.data_seconds
@@ -173,24 +145,17 @@ def _transfer_seconds(line: Gradient) -> float | None:
 
 @dataclass(slots=True)
 class WorkerTally:
-    """One worker's running totals for the current metrics window, a group of consecutive iterations.
-
-    Three fields carry over to the next window: its number of restarts (`start`), the iteration since which it
-    has been present (`first`), and whether it is running an evaluation (`evaluating`).
-    """
+    """One worker's totals for the current window. `start`, `first` and `evaluating` carry over."""
 
     start: int = 0
     first: int | None = None
-    """The first iteration for which the worker was present throughout, since it last joined; None while it is
-    absent. Iterations are counted from this aggregator's start."""
+    """The first whole iteration since it last joined, counted from this aggregator's start."""
     evaluating: bool = False
     present: int = 0
-    """The whole iterations of the current metrics window for which the worker was present before it last
-    left."""
+    """The window's whole iterations for which it was present before it last left."""
     accepted: int = 0
     early: int = 0
-    """How many of the worker's accepted gradients came before the last one that the update needed, and had a
-    full-size batch. In all other iterations, it counts as late."""
+    """Its full-size gradients that came before the N-th. In all other iterations, it counts as late."""
     samples: BoundedSample[Sample] = field(default_factory=BoundedSample)
     threads: BoundedSample[Threads] = field(default_factory=BoundedSample)
     busy: float = 0.0
@@ -216,27 +181,17 @@ class WorkerTally:
             self.throttled += _or_zero(line.throttled_seconds)
 
     def leave(self, done: int, opened: int) -> None:
-        """Mark the worker as absent. The iteration in progress no longer counts as one it took part in.
-
-        `done` iterations have completed by now, and the current metrics window began after `opened`.
-        """
+        """Mark the worker as absent after `done` iterations, in a window that began after `opened`."""
         self.present = self.iterations_present(done, opened)
         self.first = None
         self.evaluating = False
 
     def iterations_present(self, done: int, opened: int) -> int:
-        """Return for how many whole iterations the worker was present in the current metrics window.
-
-        The window began after `opened` iterations, and `done` have completed by now.
-        """
+        """Return for how many whole iterations from `opened` to `done` the worker was present."""
         return self.present if self.first is None else self.present + max(0, done - max(self.first, opened))
 
     def statistics(self, number: int, present: int, iterations: int, *, with_order: bool) -> MemberWindow:
-        """Return the worker's statistics for metrics window `number`, which had `iterations` iterations.
-
-        The late and accepted ratios are None unless it was `present` for at least half of them. The late
-        ratio also needs `with_order`, which says that the order of arrival matters.
-        """
+        """Return the statistics of window `number`. `with_order` says that the order of arrival matters."""
         has_ratios = 2 * present >= iterations
         busy = self.busy
         return MemberWindow(

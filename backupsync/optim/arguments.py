@@ -40,11 +40,7 @@ def subclasses(module: object, base: type) -> dict[str, type]:
 def name_problem(
     field: str, name: str, valid: Iterable[str], unfit: Mapping[str, str], source: str, advice: str = ""
 ) -> Problem | None:
-    """Return an error for the manifest's `field` if `name` is not a supported class, or else None.
-
-    `valid` lists the optimizer or scheduler classes of the module that `source` names, and `unfit` maps the
-    unsupported ones to the reason. `advice` is a further sentence for the message.
-    """
+    """Return an error unless `name` is `valid` in the module `source`. `unfit` says why some are not."""
     valid = [choice for choice in valid if choice not in unfit]
     if name in valid:
         return None
@@ -60,11 +56,7 @@ def name_problem(
 def keyword_problems(
     field: str, kind: type, keywords: Mapping[str, Any], unfit: Mapping[str, str]
 ) -> list[Problem]:
-    """Return an error for each of `keywords` that the optimizer or scheduler class `kind` cannot take.
-
-    `field` is their path in the manifest. `unfit` maps the arguments that BackupSync does not support to the
-    reason.
-    """
+    """Return an error for each of `keywords` that `kind` cannot take, or that is `unfit` for a reason."""
     valid = [name for name in inspect.signature(kind).parameters if name not in unfit]
     problems: list[Problem] = []
     for name, value in keywords.items():
@@ -80,11 +72,7 @@ def keyword_problems(
 def missing_problems(
     field: str, kind: type, keywords: Mapping[str, Any], unfit: Mapping[str, str]
 ) -> list[Problem]:
-    """Return an error for each required argument of the class `kind` that `keywords` lacks.
-
-    `field` is their path in the manifest. The arguments in `unfit`, which a manifest may not set, are
-    ignored.
-    """
+    """Return an error for each required argument of `kind` that is neither given nor `unfit`."""
     return [
         Problem(f"{field}.{name}", "", f"is required by {kind.__name__}")
         for name, parameter in inspect.signature(kind).parameters.items()

@@ -16,11 +16,9 @@ from backupsync.spec.training import ParameterGroup
 from backupsync.wire.messages import TensorEntry
 
 KIND: Final = "kind"
-"""The key under which a parameter group names its own optimizer class, for an optimizer whose groups use
-different classes."""
+"""The key under which a parameter group names its own optimizer class."""
 IMPLEMENTATION: Final = ("foreach", "fused")
-"""The keyword arguments of a torch optimizer that select its implementation. They apply to the whole
-optimizer, and not to one parameter group."""
+"""The arguments that select an implementation, for the whole optimizer and not for one group."""
 
 
 class MixedOptimizer(torch.optim.Optimizer):
@@ -49,10 +47,7 @@ class MixedOptimizer(torch.optim.Optimizer):
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """An optimizer's parameter group: its tensors, and its keyword arguments including `lr`.
-
-    The tensors are given as positions in the list of the model's trainable tensors.
-    """
+    """A parameter group: its positions among the trainable tensors, and its arguments including `lr`."""
 
     positions: tuple[int, ...]
     keywords: dict[str, Any]
@@ -64,12 +59,10 @@ def optimizer_classes() -> dict[str, type[torch.optim.Optimizer]]:
 
 
 def assign_groups(spec: OptimizerSpec, trainable: Sequence[TensorEntry]) -> list[Group]:
-    """Divide the trainable tensors among the optimizer's parameter groups, by their name patterns.
+    """Divide the trainable tensors among the parameter groups, by their names and tied aliases.
 
-    The first group in the result has the tensors that match no pattern. One group follows for each of
-    `spec.groups`, even if it is empty. A tensor belongs to the first group that matches it.
-
-    A pattern is matched against the tensor's name and every alias of it (tied weights).
+    The first group has the tensors that match no pattern. One follows for each of `spec.groups`, even if it
+    is empty. A tensor belongs to the first group that matches it.
     """
     members: list[list[int]] = [[] for _ in range(len(spec.groups) + 1)]
     for position, entry in enumerate(trainable):
@@ -81,10 +74,7 @@ def assign_groups(spec: OptimizerSpec, trainable: Sequence[TensorEntry]) -> list
 
 
 def _keywords(spec: OptimizerSpec, base: dict[str, Any], group: ParameterGroup) -> dict[str, Any]:
-    """Return a parameter group's keyword arguments: the optimizer's (`base`), with the group's overrides.
-
-    A group that names another optimizer class than `spec` inherits only the learning rate.
-    """
+    """Return a group's arguments. One with another optimizer class inherits only the learning rate."""
     overrides = numbers(group.overrides)
     if group.name in (None, spec.name):
         return base | overrides
@@ -100,11 +90,7 @@ def matches(patterns: Sequence[str], entry: TensorEntry) -> bool:
 def build(
     spec: OptimizerSpec, groups: Sequence[Group], tensors: Sequence[torch.Tensor]
 ) -> torch.optim.Optimizer:
-    """Build the manifest's optimizer for `tensors`, with all parameter `groups`, including empty ones.
-
-    It uses torch's `fused` implementation where available, and otherwise `foreach`. The manifest can choose
-    the implementation, unless the groups have different optimizer classes.
-    """
+    """Build the manifest's optimizer with all `groups`, by default in its fastest implementation."""
     options = {key: number(value) for key, value in spec.keywords.items() if key in IMPLEMENTATION}
     parameter_groups: list[dict[str, Any]] = [
         {key: value for key, value in group.keywords.items() if key not in (*IMPLEMENTATION, KIND)}
@@ -155,13 +141,11 @@ def step(
     tensors: Sequence[torch.Tensor],
     gradients: Sequence[torch.Tensor | None],
 ) -> None:
-    """Step the `tensors` that have a gradient. Call this under `torch.no_grad`.
-
-    Tensors with their first gradient are stepped separately, because fused SGD cannot mix them with others.
-    """
+    """Step the `tensors` that have a gradient. Call this under `torch.no_grad`."""
     given = [pair for pair in zip(tensors, gradients, strict=True) if pair[1] is not None]
     alike = len(optimizer.state) in {0, len(tensors)}  # the common case, which avoids a check per tensor
     new = [not alike and tensor not in optimizer.state for tensor, _ in given]
+    # Fused SGD cannot mix tensors that have their first gradient with others.
     for chosen in sorted(set(new)):
         for (tensor, gradient), is_new in zip(given, new, strict=True):
             tensor.grad = gradient if is_new is chosen else None
@@ -172,10 +156,7 @@ def step(
 
 @torch.no_grad()
 def trial_step(optimizer: torch.optim.Optimizer) -> None:
-    """Step the optimizer once with gradients of ones, which changes its parameters.
-
-    torch validates many settings, and creates the optimizer's state, only in the first step.
-    """
+    """Step once with gradients of ones, since only then does torch validate settings and create state."""
     for group in optimizer.param_groups:
         for tensor in group["params"]:
             tensor.grad = torch.ones_like(tensor)

@@ -17,7 +17,6 @@ class Entry(NamedTuple):
     reason: Reason
     meaning: str
     remedy: str
-    """What the user should do; empty if there is nothing to do."""
 
 
 @dataclass
@@ -28,14 +27,10 @@ class Group:
     introduction: str = ""
     entries: list[Entry] = field(default_factory=list)
     shared: list[Reason] = field(default_factory=list)
-    """The reasons that can also occur in this group's condition or events, but are declared and explained in
-    another group."""
+    """The reasons that can also occur here, but are declared in another group."""
 
     def declare(self, name: str, meaning: str, *, remedy: str = "", also: Sequence["Group"] = ()) -> Reason:
-        """Declare a reason in this group, with the texts for its documentation, and return it.
-
-        `also` lists further groups in which the reason can occur.
-        """
+        """Declare a reason with its documentation. `also` lists further groups in which it can occur."""
         reason = Reason(name)
         self.entries.append(Entry(reason, meaning, remedy))
         for group in also:

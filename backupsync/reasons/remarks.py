@@ -12,15 +12,13 @@ from msgspec import Struct
 from backupsync.reasons.groups import Reason
 
 Notice = Callable[[Reason, str, str], None]
-"""A callback that reports a warning, given its reason (a CamelCase name, as in a Kubernetes Event), what
-happened and the suggested fix. Each reason is reported only once."""
+"""Reports a warning, given its reason, fact and remedy. Each reason is reported only once."""
 
 
 class Remark(Struct, frozen=True):
     """A warning about a run."""
 
     reason: Reason
-    """The CamelCase name of this kind of warning, like the `reason` of a Kubernetes Event."""
     fact: str
     """The part of a warning that says what happened, with any numbers, and without the suggested fix."""
     remedy: str

@@ -76,10 +76,7 @@ def page() -> str:
 
 
 def with_matrix(text: str) -> str:
-    """Return `text`, the content of docs/README.md, with its matrix of compatible features regenerated.
-
-    Raises ValueError if the two comments that mark the matrix are missing.
-    """
+    """Regenerate the matrix in the text of docs/README.md. Raises ValueError if its markers are missing."""
     before, _, rest = text.partition(_MATRIX_START)
     _, end, after = rest.partition(_MATRIX_END)
     if not end:
@@ -94,11 +91,7 @@ def combine(first: MainFeature, second: MainFeature) -> bool:
 
 
 def columns() -> list[MainFeature]:
-    """Return the features that get a column in the matrix of which features can be combined.
-
-    They are those that exclude a feature later in `MAIN_FEATURES`. Every incompatible pair contains one of
-    them, so the matrix needs no other columns and fits a narrow page.
-    """
+    """Return the features that exclude a later one. The matrix needs no other columns, and so is narrow."""
     return [
         feature
         for index, feature in enumerate(MAIN_FEATURES)
@@ -140,7 +133,6 @@ def _code_list(names: list[str]) -> str:
 
 
 def _describe(feature: Feature) -> str:
-    """Return Markdown that names a feature's field in the manifest, with the values that turn it on."""
     if feature.on is On.IF_ABOVE_ONE:
         return f"`{feature.path}` above 1"
     if feature.on is On.IF_EQUAL:

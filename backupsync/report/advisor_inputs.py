@@ -19,9 +19,7 @@ from backupsync.trace import Gradient, Header, Iteration, Line, Resized, Resumed
 from backupsync.waiting.balancing_advice import Estimate, server_option
 
 _MIN_ITERATIONS: Final = 30
-"""After this many timed iterations, the numbers of workers and backup workers can be advised even if some
-worker has never finished a mini-batch. Its step time is then taken to be the total time of those
-iterations."""
+"""After this many iterations, a worker that has never finished a step is taken to need all their time."""
 _KEPT_STEP_TIMES: Final = 1000
 """How many of each rank's latest step times are taken from a trace."""
 
@@ -30,32 +28,22 @@ class StepStats(Struct, frozen=True, kw_only=True):
     """A run's step and arrival times, from which its numbers of workers and backup workers are advised."""
 
     times: Mapping[int, Sequence[float]]
-    """Each rank's step times in seconds, from receiving the parameters to delivering its gradient. Steps that
-    would have been abandoned if late understate slowness, so they are used only in a short run, for a rank
-    that has no others."""
+    """Each rank's step times in seconds; see `StepStatsCollector.use_censored_times`."""
     iteration_seconds: float
     arrivals: Sequence[float]
-    """Mean seconds from the previous update to the arrival of an iteration's first, second, ..., N-th
-    gradient."""
+    """The mean seconds from the previous update to the first, second, ..., N-th gradient."""
     finishing: float = 0.0
     """The fraction of late mini-batches that their workers compute to the end instead of abandoning them."""
     working_seconds: float = 0.0
-    """Mean data loading and compute time of the slowest worker whose gradient an iteration used; 0 if
-    unknown."""
+    """The mean loading and compute time of the slowest accepted worker; 0 if unknown."""
     update_seconds: float = 0.0
-    """Mean time per iteration that the aggregator spends on averaging and the optimizer step. If shards do
-    that work, their time is not included."""
+    """The aggregator's mean time for averaging and the optimizer step, not including that of shards."""
     adaptive_wait: bool = False
-    """Whether the job uses `adaptiveWait`, and so may wait for more than N gradients. The other fields' times
-    do not include that extra wait."""
+    """The other fields' times do not include the extra wait of `adaptiveWait`."""
 
 
 class StepStatsCollector:
-    """Collects from a trace the timings needed to advise the numbers of workers (N) and backups (b).
-
-    It keeps the last `kept` step times of each rank, and the gradients' mean arrival times since N or b last
-    changed.
-    """
+    """Collects each rank's last `kept` step times, and the arrival times since N or b last changed."""
 
     def __init__(self, aggregation: AggregationSpec, kept: int) -> None:
         self.workers = aggregation.workers
@@ -65,14 +53,11 @@ class StepStatsCollector:
         self._abandons = aggregation.abandon_late
         self._kept = kept
         self._times: dict[int, tuple[int, deque[float]]] = {}
-        """By rank, the attempt number (which rises with each replacement) of its latest worker, and that
-        worker's step times. Earlier workers at the rank may have run on other machines."""
+        """By rank, the latest attempt and its step times. Earlier ones may have run on other machines."""
         self._censored: dict[int, deque[float]] = {}
-        """By rank, the step times of mini-batches that would have been abandoned if late. They understate
-        slowness, so they are only a fallback."""
+        """By rank, the times of steps that would have been abandoned if late."""
         self._open_arrivals: list[float] = []
-        """The arrival times of the current iteration's accepted gradients, in seconds since the previous
-        update."""
+        """The arrival times of the current iteration's accepted gradients."""
         self._longest_seconds = 0.0
         self._is_warm = False
         """Whether the first iteration, which includes start-up time, is over."""
@@ -115,10 +100,7 @@ class StepStatsCollector:
             self.reset_arrivals()
 
     def use_censored_times(self) -> None:
-        """In a short run, fall back on the times of steps that would have been abandoned if late.
-
-        Those times understate slowness, so they are used only for a worker that has no other step time.
-        """
+        """In a short run, fall back on steps that could have been abandoned, and understate slowness."""
         if self._iterations < _MIN_ITERATIONS:
             self._times = {rank: (0, times) for rank, times in self._censored.items()} | self._times
 
@@ -202,21 +184,17 @@ class TraceStats(NamedTuple):
     noise_scale: float | None
     """The gradient noise scale over the whole run, in mini-batches; None if it was never sampled."""
     traffic: Traffic | None = None
-    """The bytes per iteration and the number of shards, as the latest aggregator recorded them; None in the
-    trace of an older version."""
+    """As the latest aggregator recorded it; None in the trace of an older version."""
     computing: StepStats | None = None
-    """The run's timing statistics as if transfers took no time; None if transfers were not measured. They are
-    the basis for predictions with another network or number of shards."""
+    """The statistics as if transfers took no time, to predict another network or number of shards."""
     balancing: Estimate | None = None
-    """The estimate of what fraction of the job's time `minBatchSize` would save, by giving slower workers
-    smaller batches; None unless the job's report recommends it."""
+    """What `minBatchSize` would save; None unless the job's report recommends it."""
 
 
 def read_trace_stats(lines: Iterable[Line], source: str, newest: BackupSyncJob | None = None) -> TraceStats:
-    """Read from a job's trace the timings needed to advise its numbers of workers and backup workers.
+    """Read the timings from a trace. Raises BackupSyncError, which names `source`, if it is unsuitable.
 
-    `newest` is the current manifest, if it differs from the one in the trace's header. Raises BackupSyncError
-    if the trace is unsuitable; `source` names the job or file in that message.
+    `newest` is the current manifest, if it differs from the one in the trace's header.
     """
     lines, resumed = resumes_of(lines)
     remaining_lines = iter(lines)
@@ -268,10 +246,7 @@ def _without_transfers(line: Line) -> Line:
 
 
 def require_synchronous(job: BackupSyncJob, source: str) -> None:
-    """Raise BackupSyncError for an Async or a DDP job, for which backup workers cannot be planned.
-
-    `source` names the job or its trace file in the message.
-    """
+    """Raise BackupSyncError for an Async or a DDP job, for which backup workers cannot be planned."""
     if job.spec.is_ddp:
         raise BackupSyncError(
             f"{source}: backup workers cannot be planned for this job, because spec.program.ddp is true, and "

@@ -40,29 +40,19 @@ from backupsync.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.trace import Header, Line
 
 MAX_IDEAL_DRAWS: Final = 200_000
-"""In a run with artificial slowdowns, the most prescribed step times, one per iteration and rank, that are
-computed to report the iteration time without overhead. In a longer run, only evenly spaced iterations are
-used."""
+"""The most injected step times to compute for the ideal. A longer run's iterations are sampled evenly."""
 __all__ = ["MAX_IDEAL_DRAWS", "MAX_POINTS", "from_trace"]
 _P = TypeVar("_P", EvaluationPoint, LoggedPoint)
 MAX_POINTS: Final = 500
 _PERCENTS: Final = [percent / 100 for percent in range(101)]
 _MIN_UNCENSORED: Final = 5
-"""A worker's median compute time is taken from the mini-batches chosen in advance to be finished even if
-late, if it has at least this many. With fewer, all its completed mini-batches are used."""
+"""With fewer mini-batches that had to be finished, a median uses all of a worker's completed ones."""
 _INEXACT_DATA_SHARDS: Final = (reasons.DATA_CHANGED, reasons.SHARE_TAKEN_OVER)
-"""The reason codes of the warnings after which a streaming dataset that is split among the workers may have
-lost examples without any mini-batch being dropped. The report then omits which fraction of the data was
-trained on."""
+"""After these warnings, a sharded stream may have lost examples, so the report omits its coverage."""
 
 
 def ideal_step_times(header: Header, sums: Totals) -> list[tuple[int, list[float]]]:
-    """Return the artificial step times of an evenly spaced sample of a run's iterations.
-
-    Each item has the number of gradients that the update needed, and the workers' sorted step times in
-    seconds, as the run's slowdown profile prescribes them. `header` and `sums` are the trace's header and
-    totals. The list is empty if the run had no such profile, or if it only stretches real compute times.
-    """
+    """Return N and the sorted injected step times for a sample of iterations; empty if there are none."""
     profile = as_profile(header.injection)
     points = sums.curve.points
     if profile is None or not points:
@@ -83,11 +73,7 @@ def ideal_step_times(header: Header, sums: Totals) -> list[tuple[int, list[float
 
 
 class WorkersByIteration:
-    """Gives the rank, attempt number and node of each of the N + b workers in any iteration of a run.
-
-    They follow from the manifest, the changes of N and b, and the replacements of workers, each of which
-    raises a rank's attempt number.
-    """
+    """Gives the rank, attempt and node of each of the N + b workers in any iteration of a run."""
 
     def __init__(
         self,
@@ -99,11 +85,7 @@ class WorkersByIteration:
         self._attempts = attempts
 
     def __call__(self, iteration: int) -> list[Place]:
-        """Return the rank, attempt number and node of each worker that the job had in `iteration`.
-
-        The attempt number rises with each replacement. The nodes have the names that a local run makes up for
-        them.
-        """
+        """Return the workers of `iteration`, on the nodes that a local run makes up for them."""
         _, required, backups = [size for size in self._sizes if size[0] <= iteration][-1]
         return [self._place(rank, iteration) for rank in range(required + backups)]
 
@@ -114,7 +96,6 @@ class WorkersByIteration:
 
 
 def _initial_size(aggregation: Mapping[str, Any]) -> tuple[int, int]:
-    """Return the manifest's `aggregation.workers` (N) and `aggregation.backupWorkers` (b)."""
     return int(aggregation.get("workers", 1)), int(aggregation.get("backupWorkers", 0))
 
 
@@ -255,11 +236,7 @@ def _data_shards(sums: Totals) -> DataShardsReport | None:
 
 
 def _for_ddp(report: Report, counters: RunCounters) -> Report:
-    """Return `report` with a DDP job's figures on skipped backward passes added.
-
-    The ideal iteration times, which assume a wait for only N workers, are removed, as DDP waits for every
-    worker's forward pass.
-    """
+    """Add a DDP job's figures, and remove the ideal times, as DDP waits for every forward pass."""
     ranks = counters.ranks
     skipped = counters.skipped_ratio
     return structs.replace(
@@ -285,11 +262,7 @@ def _for_ddp(report: Report, counters: RunCounters) -> Report:
 
 
 def _final(sums: Totals, *, succeeded: bool) -> dict[str, float]:
-    """Return a run's latest training, logged and evaluation metrics by name.
-
-    If a metric was ever evaluated but has no current result, it is left out, even if training logged one with
-    the same name.
-    """
+    """Return the latest metrics. One that was ever evaluated is left out if it has no current result."""
     points = sums.evaluations.points
     evaluated = {name for point in points for name in point.means()}
     training = sums.said | ({} if sums.loss is None else {"loss": sums.loss})

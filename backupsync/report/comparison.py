@@ -16,15 +16,11 @@ _PER_RUN_FIELDS: Final = ("spec.checkpoint.path",)
 """Manifest fields that differ in every run, and are therefore left out when runs are compared."""
 _UNUSED_WITH_OWN_OPTIMIZER: Final = ("spec.checkpoint.everyIterations", "spec.checkpoint.keep")
 RECENT_LOSS: Final = "recent loss"
-"""The label under which the mean training loss of the end of a run (`Report.recent_loss`) is shown. A plain
-`loss` is that of a single update."""
+"""The label of `Report.recent_loss`. A plain `loss` is that of a single update."""
 
 
 def disambiguate(evaluation: Mapping[str, float], logged: Mapping[str, float]) -> dict[str, float]:
-    """Return the evaluation's metrics, with `evaluation/` before names that a training metric has too.
-
-    Those are `loss` and the names in `logged`.
-    """
+    """Put `evaluation/` before the names of the evaluation's metrics that training has too."""
     return {
         f"evaluation/{name}" if name == "loss" or name in logged else name: value
         for name, value in evaluation.items()
@@ -32,11 +28,7 @@ def disambiguate(evaluation: Mapping[str, float], logged: Mapping[str, float]) -
 
 
 def _label(name: str, names: Collection[str]) -> str:
-    """Return the display label of the metric `name`, given the `names` of all of a run's metrics.
-
-    If `accuracy` is both logged in training and evaluated, the labels are `train accuracy` and `accuracy`.
-    The exception is `loss`, which is always the training loss.
-    """
+    """Return a metric's label: `train accuracy` and `accuracy` if both exist, but `loss` for training's."""
     bare_name = name.removeprefix("evaluation/")
     if bare_name == "loss" or bare_name not in names or f"evaluation/{bare_name}" not in names:
         return name
@@ -69,11 +61,9 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     reason: str = ""
     """One word for the outcome, such as Diverged."""
     measured_at: dict[str, int] = {}
-    """For each of `metrics` that was last measured before the run's last update, the iteration at which it
-    was."""
+    """The iteration of each metric that was last measured before the run's last update."""
     missing: tuple[str, ...] = ()
-    """The names of metrics that the run has evaluated before, but whose latest evaluation lacks them or is
-    outdated."""
+    """The metrics that were evaluated before, but have no current result."""
     skipped_ratio: float | UnsetType = UNSET
     """The fraction of the backward passes that a DDP job skipped; omitted for other jobs."""
     examples: int | UnsetType = UNSET
@@ -130,7 +120,6 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 def _seconds_without_pauses(report: Report) -> float:
-    """Return the duration of a run, without the pauses before its resumes if they are known."""
     if not report.resumes:
         return report.wall_seconds
     if report.ddp:
@@ -142,14 +131,11 @@ def _seconds_without_pauses(report: Report) -> float:
 
 
 def _current_evaluation(report: Report) -> dict[str, float]:
-    """Return the metrics of a run's latest evaluation; empty if there is none, or it is outdated.
-
-    It is outdated if the job succeeded after further updates, unless the report `is_retired`. Older
-    versions kept such an evaluation in `Report.final`.
-    """
+    """Return the metrics of the latest evaluation, unless the job succeeded after further updates."""
     if not report.evaluations:
         return {}
     newest = report.evaluations[-1]
+    # Older versions kept an outdated evaluation in `Report.final`.
     if report.outcome == "Succeeded" and not report.is_retired and newest.iteration < report.iterations:
         return {}
     return {name: report.final[name] for name in newest.metrics if name in report.final}
@@ -183,11 +169,9 @@ def compare(runs: Sequence[tuple[Mapping[str, Any], Result]]) -> list[ComparedRu
 
 
 def best(runs: Sequence[ComparedRun], metric: str) -> float | None:
-    """Return the best value of `metric` among the runs; None unless at least two runs have one.
+    """Return the best current value of `metric` among the runs; None unless at least two have one.
 
-    If a run chose its best model by this metric, that run decides whether lower or higher is better.
-    Otherwise lower is better for a name that suggests a loss or an error, and higher for any other. A
-    finished run's value is ignored if it was measured before the last update.
+    A run that chose its best model by this metric decides the direction, and otherwise the name does.
     """
     current = [run for run in runs if run.outcome is None or metric not in run.measured_at]
     values = [run.metrics[metric] for run in current if metric in run.metrics]
@@ -213,10 +197,7 @@ def _script_options(argv: Sequence[str]) -> dict[str, Any]:
 
 
 def _settings(spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Flatten a manifest's `spec` into its values by dotted path.
-
-    If the script runs its own optimizer, each of its command-line options becomes an entry of its own.
-    """
+    """Flatten a manifest's `spec` into its values by dotted path."""
     fields = dict(_leaves(spec, "spec"))
     if fields.get("spec.program.ddp") or is_retired({"spec": spec}):
         options = _script_options(fields.pop("spec.program.argv", None) or ())

@@ -14,8 +14,7 @@ from backupsync.report.model import Quantiles
 MAX_EXACT_VALUES: Final = 2048
 """The most durations that a histogram stores one by one. With more, it only counts them in buckets."""
 _BUCKET_WIDTH: Final = math.log(1.01)
-"""The width of a histogram bucket on a logarithmic scale: each bucket's upper bound is 1 % above its lower
-one."""
+"""Each bucket's upper bound is 1 % above its lower one."""
 _MIN_SECONDS: Final = 1e-9
 """A histogram counts all durations below this many seconds in its lowest bucket."""
 MAX_CURVE_POINTS: Final = 8192
@@ -54,8 +53,7 @@ class Histogram(Struct, omit_defaults=True):
     least: float = 0.0
     most: float = 0.0
     buckets: dict[int, int] = {}
-    """The number of durations in each bucket, by the bucket's index: ln(duration) / ln(1.01), rounded
-    down."""
+    """The count of each bucket, whose index is ln(duration) / ln(1.01), rounded down."""
     values: list[float] = []
     """Recent durations that are still stored one by one, and not yet counted in buckets."""
 
@@ -125,18 +123,14 @@ class Histogram(Struct, omit_defaults=True):
 
 
 class Point(Struct, array_like=True):
-    """A point of a metrics curve, which stands for one or more consecutive updates or evaluations.
-
-    Its time and counters are those of the last one.
-    """
+    """One or more consecutive updates or evaluations, with the time and counters of the last."""
 
     count: int
     at: float
     iteration: int
     examples: int
     needed: int
-    """The number of gradients that the point's last update waited for, which is usually N; 0 for an
-    evaluation."""
+    """The gradients that the last update waited for, which is usually N; 0 for an evaluation."""
     values: dict[str, tuple[float, int]]
     """By metric name, the sum and the count of the values that this point of a metrics curve stands for."""
 
@@ -171,10 +165,7 @@ class Curve(Struct):
 
 
 def downsample(points: list[Point], most: int, join: Join) -> list[Point]:
-    """Reduce a metrics curve to at most `most` points, each covering about the same number of updates.
-
-    `join` merges consecutive points into one.
-    """
+    """Reduce a metrics curve to at most `most` points, each covering about the same number of updates."""
     total_updates = sum(point.count for point in points)
     parts = min(most, total_updates)
     earlier_updates = 0

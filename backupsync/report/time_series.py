@@ -13,15 +13,13 @@ class MetricSample(NamedTuple):
     """The metrics of one update or evaluation."""
 
     kind: str
-    """Where the values come from: `train` (loss, learning rate and gradient norm), `logged` (by the program)
-    or `evaluation`."""
+    """`train` (loss, learning rate and gradient norm), `logged` (by the program) or `evaluation`."""
     iteration: int
     """The number of updates that the job had applied when these metrics were recorded."""
     seconds: float
     """Seconds since the job first started."""
     examples: int | None
-    """The number of examples that the job has trained on so far; None for an evaluation that does not record
-    it."""
+    """The examples trained on so far; None for an evaluation that does not record it."""
     values: dict[str, float]
 
     def named(self) -> Iterator[tuple[str, float]]:

@@ -33,37 +33,25 @@ from backupsync.trace import (
 from backupsync.wire.messages import SKIPPED_BATCH
 
 UNSEEN: Final = frozenset({"abandoned", "ended", "not-live"})
-"""The drop reasons of gradients that never arrived in full, so that their mini-batch has no size, loss or
-compute time to count."""
+"""The drop reasons of gradients that never arrived in full, and so have no size, loss or time."""
 LOOK_BACK: Final = 256
-"""For how many iterations after its own a late gradient is still expected in the trace. Only then are an
-iteration's arrival times added to the totals."""
+"""For how many iterations a late gradient is still expected, before the arrivals are added up."""
 _REMEMBERED_TICKETS: Final = 100_000
-"""The most indexes of mini-batches with an outcome (accepted, dropped or refused) that are remembered while a
-trace is read, to bound memory."""
+"""The most tickets with an outcome that are remembered, to bound memory."""
 _GRADIENTS_PER_FLUSH: Final = 512
-"""How many gradient lines of a trace are buffered and then added to the totals together. That is several
-times faster than one by one, and takes a millisecond or two."""
+"""Adding this many at once is several times faster than one by one, and takes a millisecond or two."""
 
 
 class Arrivals:
-    """Buffers a trace's gradient records by iteration, until no more late ones are expected.
-
-    Only then is it known which gradient of the iteration arrived first, second and so on.
-    """
+    """Buffers gradients by iteration until no more are expected, and their order of arrival is known."""
 
     def __init__(self, closed: float = -1) -> None:
         self.closed = closed
-        """The latest iteration whose arrival times have been added to the totals. Later gradients for it are
-        ignored."""
+        """The latest iteration that was added to the totals. Later gradients for it are ignored."""
         self._open: dict[int, list[Gradient]] = {}
 
     def add(self, gradients: list[Gradient]) -> None:
-        """Buffer gradient records of the trace by iteration, for the report's arrival times.
-
-        Those are left out that did not arrive in full, were refused, or belong to an iteration that is
-        already counted.
-        """
+        """Buffer the gradients that arrived in full, were not refused, and belong to an open iteration."""
         waiting = self._open
         closed = self.closed
         for gradient in gradients:
@@ -75,11 +63,7 @@ class Arrivals:
                     waiting[number] = [gradient]
 
     def close(self, newest: float, sums: Totals) -> None:
-        """Add the buffered gradients of the iterations up to `newest` to the report's totals, `sums`.
-
-        Each iteration gives its arrival times, and the difference in loss between its dropped and its
-        accepted gradients.
-        """
+        """Add the arrival times and the differences in loss of the iterations up to `newest` to `sums`."""
         self.closed = max(self.closed, newest)
         numbers = [number for number in self._open if number <= newest]
         iterations = [self._open.pop(number) for number in numbers]
@@ -99,10 +83,7 @@ def _arrival_times(gradients: list[Gradient]) -> list[float]:
 
 
 def _difference(gradients: list[Gradient]) -> float | None:
-    """Return the mean loss of an iteration's dropped gradients minus that of its accepted ones.
-
-    Return None unless both kinds have a loss.
-    """
+    """Return the mean loss of an iteration's dropped gradients minus that of its accepted ones."""
     dropped = [
         gradient.loss for gradient in gradients if gradient.outcome == "dropped" and gradient.loss is not None
     ]
@@ -129,28 +110,17 @@ def _indices(gradients: Iterable[Gradient]) -> list[int]:
 
 
 class DecidedTickets:
-    """Tracks which mini-batches of a trace were accepted, dropped or refused, to compute data coverage.
-
-    Those that were in progress when the job ended do not count.
-    """
+    """Tracks which mini-batches of a trace were accepted, dropped or refused, to compute data coverage."""
 
     def __init__(self, length: int | None, *, has_gaps: bool = False) -> None:
-        """Start tracking which of a trace's mini-batches have an outcome.
-
-        `length` is the number of mini-batches per epoch, if known. `has_gaps` says that some mini-batch
-        indexes are never assigned, as in a `RetiredRun` whose script left an epoch early.
-        """
+        """`length` is the mini-batches per epoch. With `has_gaps`, some tickets are never assigned."""
         self._has_gaps = has_gaps
         self._length = length
-        """The number of mini-batches per epoch according to the trace's header; None if it is unknown."""
         self._decided: set[int] = set()
         self._unfinished: set[int] = set()
 
     def add(self, gradients: list[Gradient], sums: Totals) -> None:
-        """Record which mini-batches these gradient records of the trace cover.
-
-        This updates the counts in `sums` from which the report tells how much of the data was trained on.
-        """
+        """Count the mini-batches that these gradients cover in `sums`."""
         decided = _indices(gradient for gradient in gradients if gradient.reason != "ended")
         if self._has_gaps:
             new_numbers = max(sums.highest, *decided, -1) - sums.highest
@@ -201,20 +171,14 @@ class DecidedTickets:
             sums.passes[-1] = max(0, sums.passes[-1] + line.finished - line.finished_before * length / before)
 
     def end(self, sums: Totals) -> None:
-        """At the end of the trace, add the mini-batches that were still in progress to `sums.unfinished`.
-
-        Only those count whose index is below the highest one with an outcome, `sums.highest`.
-        """
+        """Count the mini-batches below `sums.highest` that were still in progress at the trace's end."""
         unfinished = self._unfinished - self._decided
         sums.unfinished += sum(ticket < sums.highest for ticket in unfinished)
         self._unfinished = set()
 
 
 class Accumulator:
-    """Adds up a trace's lines into the totals for a report, without those that a resume rolled back.
-
-    `resumed` lists the iterations from which aggregators resumed.
-    """
+    """Adds up a trace's lines into the totals for a report, without those that a resume rolled back."""
 
     def __init__(self, header: Header, resumed: Sequence[int]) -> None:
         self.header = header
@@ -230,10 +194,7 @@ class Accumulator:
 
     @classmethod
     def of(cls, lines: Iterable[Line]) -> "Accumulator":
-        """Add up all lines of a job's trace for its report.
-
-        Raises TraceError if the first line is not the header.
-        """
+        """Add up all lines of a trace. Raises TraceError if the first is not the header."""
         header, rest, resumed = open_trace(lines)
         accumulator = cls(header, resumed)
         for line in rest:
@@ -264,11 +225,7 @@ class Accumulator:
             self._take_rare(line)
 
     def sums(self) -> Totals:
-        """Return the totals of a job's trace, from which its report is built.
-
-        Call this after the trace's last line was passed to `take`, because it treats every iteration as
-        complete.
-        """
+        """Return the totals. Call this after the last line, because it treats every iteration as complete."""
         self._flush()
         self._arrivals.close(math.inf, self._sums)
         self._tickets.end(self._sums)
@@ -308,7 +265,6 @@ class Accumulator:
                 pass
 
     def _flush(self) -> None:
-        """Add the trace's buffered gradient and iteration records to the report's totals."""
         if gradients := self._gradients:
             self._gradients = []
             self._count_gradients(gradients)
@@ -328,7 +284,6 @@ class Accumulator:
             self._arrivals.close(updates[-1].iteration - LOOK_BACK, self._sums)
 
     def _count_gradients(self, gradients: list[Gradient]) -> None:
-        """Add gradient records of the trace to the report's totals by rank, outcome and drop reason."""
         groups: dict[tuple[int, int, str, str | None], list[Gradient]] = {}
         for gradient in gradients:
             key = gradient.rank, gradient.attempt, gradient.outcome, gradient.reason
@@ -353,10 +308,7 @@ class Accumulator:
                 rank.take(group)
 
     def _count_data_shards(self, gradients: list[Gradient]) -> None:
-        """Add the examples of the accepted gradients to the count of each data shard of a stream.
-
-        If a gradient covers several mini-batches, its examples are divided equally among them.
-        """
+        """Add the examples of the accepted gradients to the count of each data shard of a stream."""
         for gradient in gradients:
             if not gradient.data_shards or gradient.outcome != "accepted":
                 continue

@@ -39,11 +39,7 @@ def applied_in(gradient: Gradient) -> int:
 
 
 def _stays_left_out(line: LeftOut, edge: float) -> bool:
-    """Whether a record of a skipped mini-batch still holds after the job resumed from iteration `edge`.
-
-    A resumed job retries the mini-batches that were skipped after its last update, except those skipped for
-    being too short.
-    """
+    """Whether a mini-batch stays skipped after a resume from `edge`. Later ones are retried, unless short."""
     return line.iteration <= edge if line.error.startswith(SHORT_BATCH) else line.iteration < edge
 
 
@@ -57,8 +53,7 @@ _IS_VALID: dict[type, _Validity] = {
     LeftOut: _stays_left_out,
     Ended: lambda _, edge: edge == math.inf,
 }
-"""By type of trace line, a function that tells whether a line survives a later resume from a given iteration.
-Lines of other types always do."""
+"""Whether a line of each type survives a resume from a given iteration. Other types always do."""
 
 
 def resumes_of(lines: Iterable[Line]) -> tuple[Iterable[Line], list[int]]:
@@ -73,10 +68,7 @@ def resumes_of(lines: Iterable[Line]) -> tuple[Iterable[Line], list[int]]:
 
 
 def open_trace(lines: Iterable[Line]) -> tuple[Header, Iterator[Line], list[int]]:
-    """Return a trace's header, its other lines, and the iterations at which aggregators resumed.
-
-    Raises TraceError without a header.
-    """
+    """Return a trace's header, its other lines, and the resumes' iterations. Raises TraceError."""
     lines, resumed = resumes_of(lines)
     rest = iter(lines)
     header = next(rest, None)
@@ -88,16 +80,12 @@ def open_trace(lines: Iterable[Line]) -> tuple[Header, Iterator[Line], list[int]
 
 
 class RollbackFilter:
-    """Identifies the trace lines that were undone when an aggregator resumed from an earlier checkpoint.
-
-    `resumed` has the iterations of those checkpoints, in the order of the trace.
-    """
+    """Identifies the trace lines that were undone by resumes from the iterations `resumed`."""
 
     def __init__(self, resumed: Sequence[int]) -> None:
         self._edges: list[float] = list(accumulate(reversed(resumed), min, initial=math.inf))
         self.edge = self._edges.pop()
-        """The lowest iteration from which the job resumes later in the trace, or infinity. Gradients and
-        updates that are read now for that iteration or a later one were rolled back."""
+        """The lowest iteration from which the job resumes later. Lines from there on were rolled back."""
 
     def accept(self, line: Line) -> bool:
         """Take the trace's next line, and return False if a later resume from a checkpoint has undone it."""
@@ -124,8 +112,7 @@ class History:
     resumes: int = 0
     ended: Ended | None = None
     began: float | None = None
-    """When the first iteration began, in seconds since the job first started, even if a resume from a
-    checkpoint has undone that iteration."""
+    """When the first iteration began, even if a resume has undone it."""
 
     @property
     def aggregation(self) -> dict[str, Any]:

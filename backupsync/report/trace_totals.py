@@ -16,9 +16,7 @@ from backupsync.trace import Gradient, Summary, TraceError
 _KEPT_POINTS = 500
 """The most points of each metrics curve that are kept when a trace is compacted. A report has as many."""
 _KEPT_CHANGES = 1000
-"""The most changes of the numbers of workers and backup workers, and the most replacements of each rank's
-worker, that are kept when a trace is compacted. They are needed to compute the step times that artificial
-slowdowns prescribed."""
+"""The most resizes, and replacements of each rank, that compaction keeps for the ideal step times."""
 
 
 class Mean(Struct, omit_defaults=True):
@@ -50,13 +48,11 @@ class RankTotals(Struct, omit_defaults=True):
 
     outcomes: dict[str, int] = {}
     attempts: list[tuple[int, int]] = []
-    """For each worker that has held this rank, the iteration of its first gradient and its attempt number,
-    which rises with each replacement."""
+    """For each worker of this rank, the iteration of its first gradient and its attempt."""
     whole: Histogram = field(default_factory=Histogram)
     """The compute seconds of each mini-batch that this rank has completed."""
     uncensored: Histogram = field(default_factory=Histogram)
-    """The compute seconds of the mini-batches that were selected in advance to be finished even if late, and
-    so are not biased toward fast ones."""
+    """The same for those that had to be finished even if late, and so are not biased toward fast ones."""
 
     def take(self, gradients: Sequence[Gradient]) -> None:
         """Add the compute seconds per mini-batch of those of this rank's `gradients` that report them."""
@@ -70,22 +66,15 @@ class RankTotals(Struct, omit_defaults=True):
 
 
 def _mini_batches(gradient: Gradient) -> float:
-    """Return how many mini-batches' work a gradient holds: 1, unless its worker computed for missing ones.
-
-    Compute times are divided by it, so that such a worker does not look slow.
-    """
+    """Return how many mini-batches a gradient holds, so that covering for others does not look slow."""
     return gradient.share if gradient.batches and gradient.share else 1.0
 
 
 class Totals(Struct, kw_only=True, omit_defaults=True):
-    """The counts, distributions and curves that a job's report needs, summed over the lines of its trace.
-
-    They cover the whole trace, or the early lines that a `summary` line replaces when the trace is compacted.
-    """
+    """The sums that a report needs, over the whole trace or over the lines that a `summary` replaces."""
 
     began: float | None = None
-    """When the first iteration started, in seconds on the clock of the trace's timestamps, even if a rollback
-    to a checkpoint has undone that iteration. None before the first."""
+    """When the first iteration began, even if a resume has undone it."""
     updates: int = 0
     """The job's updates, including those that a branch has inherited."""
     inherited_updates: int = 0
@@ -99,7 +88,6 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     redistributed_seconds: float = 0.0
     """The total time of the iterations in which live workers computed the mini-batches of missing ones."""
     loss: float | None = None
-    """Training loss of the last update."""
     said: dict[str, float] = {}
     """The metrics that the program logged last."""
     noise: NoiseMeter = field(default_factory=NoiseMeter)
@@ -109,32 +97,25 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     logged: Curve = field(default_factory=Curve)
     evaluations: Curve = field(default_factory=Curve)
     sizes: list[tuple[int, int, int]] = []
-    """For each change in the trace of the number of workers (N) or backup workers (b): the first iteration
-    after it, the new N and the new b."""
+    """For each change of N or b: the first iteration after it, the new N and the new b."""
     ranks: dict[int, RankTotals] = {}
     fates: dict[str, int] = {}
-    """How many of the trace's gradients had each outcome. The key is "accepted", or the reason why a gradient
-    was not."""
+    """The number of gradients that were "accepted", and of the others by reason."""
     batches: dict[str, BatchTotals] = {}
     arrivals: list[Histogram] = []
-    """The seconds from the previous update to the arrival of an iteration's first gradient, its second, and
-    so on, with one histogram for each position."""
+    """The seconds from the previous update to an iteration's first gradient, its second, and so on."""
     difference: Mean = field(default_factory=Mean)
     """The mean, over iterations, of the dropped gradients' mean loss minus that of the accepted ones."""
     staleness: Mean = field(default_factory=Mean)
     stalest: int = 0
     passes: list[int | float] = []
-    """For each epoch, the number of its mini-batches that went into updates. It can be fractional, as after a
-    change of the batch size."""
+    """For each epoch, its applied mini-batches, which can be fractional after a change of their size."""
     batches_per_epoch: int | None = None
-    """The number of mini-batches per epoch after a change of the batch size; None while the value in the
-    trace's header applies."""
+    """Set after a change of the batch size; None while the value in the trace's header applies."""
     highest: int = -1
-    """The highest index of a mini-batch that has an outcome in the trace, such as accepted, dropped (too
-    late) or refused (invalid); -1 if there is none."""
+    """The highest ticket that has an outcome; -1 if there is none."""
     unfinished: int = 0
-    """The number of mini-batches that have no outcome in the trace although a later one (`highest`) has, as
-    when they were still in progress when the job ended."""
+    """The tickets below `highest` that have no outcome, as when the job ended during them."""
     data_shard_examples: list[float] = []
     """The applied examples of each data shard of a stream, since the number of data shards last changed."""
     handovers: int = 0
@@ -159,10 +140,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
         return self.fates.get("accepted", 0)
 
     def line(self, at: float) -> Summary:
-        """Return these totals as a `summary` line with the timestamp `at`, to replace the trace lines summed.
-
-        The histograms and curves are first reduced in place, to keep that line small.
-        """
+        """Shrink the histograms and curves in place, and return the totals as a `summary` line."""
         for histogram in self._histograms():
             histogram.fold()
         self.curve.points = downsample(self.curve.points, _KEPT_POINTS, averaged)
@@ -193,11 +171,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
         self.highest = batches - 1
 
     def rewind(self, iteration: int) -> None:
-        """Roll the totals back to `iteration`, after the job has resumed from a checkpoint there.
-
-        The individual trace lines are no longer known, so the counts are scaled in proportion, and the
-        distributions stay as they are.
-        """
+        """Roll back to `iteration`. The lines are no longer known, so the counts are scaled in proportion."""
         share = (iteration - self.inherited_updates) / (self.updates - self.inherited_updates)
         self.updates = iteration
         self.loss = None

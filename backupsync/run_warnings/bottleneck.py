@@ -12,19 +12,15 @@ from backupsync.spec import features, suggestions
 from backupsync.trace import Gradient, Iteration, Traffic
 
 _KEPT_ITERATIONS: Final = 100
-"""How many of the latest iterations' timings are kept. Their medians are used to find a bottleneck, and they
-are stored in each checkpoint."""
+"""How many iterations' timings are kept for the medians. Each checkpoint stores them."""
 _MIN_ITERATIONS: Final = 20
 """The fewest timed iterations on which a warning about a bottleneck may be based."""
 _MIN_EXCHANGE_SECONDS: Final = 0.05
-"""Shards are advised only if workers wait at least this long per iteration for transfers and the update. A
-shorter wait may be caused by latency or by a busy node, which shards do not remove."""
+"""A shorter wait for transfers and the update may be latency or a busy node, which shards do not remove."""
 _MIN_SPEEDUP: Final = 1.3
-"""A job is warned that it needs more shards if they are predicted to make it at least this many times as
-fast."""
+"""The predicted speedup from which a job is warned that it needs more shards."""
 _CHANGED_PACE: Final = 2.0
-"""If the latest iterations' median time differs from that of all kept iterations by more than this factor,
-the job's speed has changed, and only the latest ones are used to find a bottleneck."""
+"""If the latest iterations differ from all kept ones by this factor, only the latest are used."""
 
 
 class IterationTimes(NamedTuple):
@@ -33,12 +29,10 @@ class IterationTimes(NamedTuple):
     working: float
     """The seconds of data loading and computing of the slowest worker whose gradient was used."""
     transfer: float
-    """The seconds for sending parameters and gradients: the longest time from sending the parameters to
-    receiving an accepted gradient, minus that of data loading and computing (`working`)."""
+    """The longest accepted step, without `working`."""
     update: float
     other: float
-    """The seconds of an iteration that go to neither computing, transfers nor the update: the aggregator's
-    other work, such as decoding and summing, and any pause in training."""
+    """The rest: the aggregator's other work, such as decoding and summing, and any pause."""
 
 
 class RecentIterations(Struct, omit_defaults=True):
@@ -49,8 +43,7 @@ class RecentIterations(Struct, omit_defaults=True):
     times: list[IterationTimes] = []
     working: float = 0.0
     busy: float = 0.0
-    """The most seconds from sending the parameters to receiving the gradient, among the gradients accepted so
-    far in the current iteration."""
+    """The longest step among the gradients accepted so far in the current iteration."""
 
     def accepted(self, line: Gradient) -> None:
         """Record the times in an accepted gradient's trace line, unless the job runs on one machine."""
@@ -76,7 +69,6 @@ class RecentIterations(Struct, omit_defaults=True):
 
 
 def _usual_times(times: list[IterationTimes]) -> IterationTimes:
-    """Return the median of each part of an iteration; only of the latest ones if the speed has changed."""
     overall = IterationTimes(*map(median, zip(*times, strict=True)))
     latest = IterationTimes(*map(median, zip(*times[-_MIN_ITERATIONS:], strict=True)))
     shorter, longer = sorted((sum(overall), sum(latest)))
@@ -86,11 +78,9 @@ def _usual_times(times: list[IterationTimes]) -> IterationTimes:
 def find_bottleneck(
     recent: RecentIterations, *, pauses_often: bool, needs_mirrors: bool = True
 ) -> Remark | None:
-    """Return a warning if more shards would make the job much faster, and else None.
+    """Return a warning if more shards would make the job much faster.
 
-    Medians ignore occasional pauses for a checkpoint, an evaluation or a missing worker. If the job
-    `pauses_often`, only the transfers and the update count as waiting. With `needs_mirrors`, the warning also
-    advises mirrors, which are standby copies of the shards.
+    Medians ignore occasional pauses. If the job `pauses_often`, only transfers and the update count.
     """
     traffic = recent.traffic
     if traffic is None or len(recent.times) < _MIN_ITERATIONS or recent.machines < 2:

@@ -15,51 +15,37 @@ from backupsync.spec import suggestions
 from backupsync.spec.aggregation import DroppedBatches, Mode, SkipPolicy
 
 SUMMED_UP: Final = reasons.TRACE_SUMMED_UP
-"""The reason of the notice that the trace has reached its size limit, and its older part was summarized.
-Unlike a run's other warnings, it is merely informational: every long run gets it."""
+"""Unlike the other reasons, this one is merely informational: every long run gets it."""
 _MIN_GRADIENTS: Final = 50
-"""The gradients needed to warn after a run that nearly all were clipped, or that none of a worker's was
-accepted. A warning that dropping biases training also needs this many dropped ones."""
+"""The gradients needed for a warning about clipping, a worker that is never accepted, or bias."""
 _MIN_GRADIENTS_RUNNING: Final = 1000
-"""The gradients needed to warn during a run that nearly all are clipped, or that a worker's are never
-accepted. It is higher than after the run, because the first gradients are often atypical."""
+"""The same during a run. It is higher, because the first gradients are often atypical."""
 _MIN_DDP_ITERATIONS: Final = 20
-"""The iterations that a DDP worker must have run before the final report warns that it skipped most backward
-passes."""
+"""The iterations that a DDP worker must have run for a warning that it skipped most passes."""
 _MIN_DDP_ITERATIONS_RUNNING: Final = 100
-"""The iterations that a DDP worker must have run before a running job warns that it skips most backward
-passes."""
+"""The same during a run."""
 _MIN_NOT_FINITE_OF_ONE_WORKER: Final = 10
-"""If all gradients with NaN or infinity came from one worker, the warning blames that worker once there are
-this many. With fewer, it may be chance that it computed all of them."""
+"""From this many, one worker is blamed for having all non-finite gradients. Fewer may be chance."""
 _MOSTLY_SKIPPED_RATIO: Final = 0.5
-"""The fraction of its backward passes that a DDP worker must have skipped for a warning that most of its data
-is not trained on."""
+"""The fraction of skipped passes from which most of a DDP worker's data is not trained on."""
 _NEARLY_ALL_CLIPPED_RATIO: Final = 0.95
-"""The fraction of gradients or updates that must be clipped for a warning. Clipping then no longer limits
-outliers, but scales down the whole training."""
+"""From this fraction, clipping no longer limits outliers, but scales down the whole training."""
 _MIN_STANDARD_ERRORS: Final = 5.0
-"""One condition for a warning about biased training: the loss of dropped mini-batches must differ from that
-of accepted ones by more than this many standard errors."""
+"""Dropping biases training if the dropped mini-batches' loss differs by this many standard errors."""
 _MIN_LOSS_FRACTION: Final = 0.05
-"""One condition for a warning about biased training: the loss of dropped mini-batches must differ from that
-of accepted ones by more than this fraction of the training loss."""
+"""It must also differ by this fraction of the training loss."""
 _MIN_AVOIDABLE_SHARE: Final = 0.1
-"""The fraction of the training time that `adaptiveWait` must be predicted to save before a warning
-recommends it."""
+"""The fraction of the training time that `adaptiveWait` must be predicted to save to be recommended."""
 _MIN_LATE_SAMPLES: Final = 4
-"""How many late gradients must have been computed to the end before the final report estimates what
-`adaptiveWait` would gain by waiting for them."""
+"""The finished late gradients that an estimate of the gain from `adaptiveWait` needs."""
 _MIN_LATE_SAMPLES_RUNNING: Final = 12
-"""How many late gradients must have been computed to the end before a running job is advised to set
-`adaptiveWait`. That takes up to about 100 late gradients. It is high because the first steps are often
-atypical, and the warning's event cannot be taken back."""
+"""The same during a run, which takes up to about 100 late gradients. It is high because the first steps are
+often atypical, and the warning's event cannot be taken back.
+"""
 _MIN_STEP_SECONDS: Final = 0.02
-"""The shortest step time for which `adaptiveWait` is recommended. In shorter steps, the differences
-between workers are scheduling noise."""
+"""In shorter steps, the differences between workers are scheduling noise, and no reason to wait."""
 _FREQUENT_PAUSE_ITERATIONS: Final = 4
-"""If checkpoints or evaluations come at least once in this many iterations, their pauses can shift the median
-iteration time. The search for a bottleneck then counts only transfers and the update as waiting."""
+"""Checkpoints or evaluations that come this often can shift the median iteration time."""
 
 
 class RunContext(Struct, frozen=True, kw_only=True):
@@ -77,8 +63,7 @@ class RunContext(Struct, frozen=True, kw_only=True):
     stopped: bool = False
     """Whether the run was suspended instead of finishing."""
     steps: int = 1
-    """The number of local steps between two synchronizations. If it is above 1, `length` counts
-    groups of this many mini-batches."""
+    """The number of local steps. If it is above 1, `length` counts groups of this many mini-batches."""
     saves_every: int = 0
     """Iterations between checkpoints; 0 if unknown."""
     saves_every_seconds: float | None = None
@@ -89,11 +74,9 @@ class RunContext(Struct, frozen=True, kw_only=True):
     """Whether the job allows `adaptiveWait`, and has left it unset."""
     allows_shards: bool = True
     needs_mirrors: bool = True
-    """Whether advice to add parameter server shards must also recommend `mirrorShards`, which keeps a second
-    copy of each shard's state."""
+    """Whether advice to add shards must also recommend `mirrorShards`."""
     full_updates_remedy: str = "set aggregation.belowQuorum.policy: Wait"
-    """The advice text that says which `belowQuorum.policy` would keep the configured number of mini-batches
-    in every update while workers are missing."""
+    """The advice on which `belowQuorum.policy` keeps updates full while workers are missing."""
 
     @classmethod
     def of(cls, manifest: Mapping[str, Any], **progress: Any) -> Self:
@@ -131,10 +114,7 @@ def reported_elsewhere(counters: RunCounters, context: RunContext) -> Iterator[R
 
 
 def _describe_skipped(counters: RunCounters, context: RunContext) -> str:
-    """Return how many mini-batches the program has skipped, and their percentage; "" if there are none.
-
-    The text ends with "the first time, ", and the caller appends the warning about the first skip.
-    """
+    """Say how many mini-batches the program has skipped, if any, ending in "the first time, "."""
     count = counters.skipped_batches
     if not count:
         return ""
@@ -147,10 +127,7 @@ def _describe_skipped(counters: RunCounters, context: RunContext) -> str:
 
 
 def missing_evaluations(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
-    """Warn, once the run has ended, about evaluations that failed or never ran.
-
-    During the run, each failure has its own event.
-    """
+    """Warn, once the run has ended, about evaluations that failed or never ran."""
     if not context.over:
         return
     tried = counters.evaluated + counters.unevaluated
@@ -407,11 +384,6 @@ _DDP_CHECKS: Final = (mostly_skipped, dropped_batches_differ, reported_elsewhere
 
 
 def warnings_for(account: RunCounters, standing: RunContext) -> tuple[Remark, ...]:
-    """Return the warnings that apply to a run, the most serious first.
-
-    Args:
-        account: The run's counters.
-        standing: The run's context: its settings and its progress.
-    """
+    """Return the warnings that apply to a run, the most serious first."""
     checks = _DDP_CHECKS if standing.ddp else _CHECKS
     return tuple(remark for check in checks for remark in check(account, standing))

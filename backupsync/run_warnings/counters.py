@@ -41,14 +41,11 @@ CANCELLED_EVALUATIONS: Final = frozenset(
 )
 """Errors of evaluations that were cancelled because nobody needs them. They are not failures."""
 _NOT_COMPUTED: Final = frozenset({"ended", "not-live", "unasked"})
-"""The drop reasons in the trace which mean that a gradient was never computed or never requested. The
-warnings ignore these gradients."""
+"""The drop reasons of gradients that were never computed or requested, which the warnings ignore."""
 _NAMED_EXAMPLES: Final = 5
-"""How many unreadable dataset examples a warning names, which is enough to see a pattern. The trace has
-all."""
+"""Enough unreadable examples to see a pattern. The trace has all."""
 _KEPT_ITERATIONS: Final = 64
-"""For how many recent iterations the mean training loss is kept, to compare the loss of a late gradient with
-that of the accepted ones."""
+"""For how many iterations the mean loss is kept, to compare a late gradient's with it."""
 
 
 class RankOutcomes(Struct, omit_defaults=True):
@@ -56,11 +53,9 @@ class RankOutcomes(Struct, omit_defaults=True):
 
     accepted: int = 0
     dropped: int = 0
-    """The number of the rank's gradients that missed their update, because they arrived too late or the
-    worker stopped computing them."""
+    """The gradients that arrived too late, or that the worker stopped computing."""
     unfinished: int = 0
-    """The rank's gradients that were dropped because the worker was lost or the job ended. The warnings
-    ignore them."""
+    """Those dropped because the worker was lost or the job ended. The warnings ignore them."""
     not_finite: int = 0
     refused: int = 0
     """The number of the rank's gradients that were refused as invalid, other than for NaN or infinity."""
@@ -113,24 +108,20 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
 
     ranks: dict[int, RankOutcomes] = {}
     missing_batches: float = 0.0
-    """How far the accepted mini-batches fall short of the full batch size in total, as with `minBatchSize`,
-    in units of full mini-batches."""
+    """How far the accepted mini-batches fall short of the full size in total, in full mini-batches."""
     regrouped_batches: float = 0.0
-    """A correction that is added to the number of accepted mini-batches, so that those from before a change
-    of `batchSize` count in units of the current size."""
+    """A correction that makes mini-batches from before a change of `batchSize` count in today's size."""
     has_own_data: bool = False
     """Whether a script has read data itself, which the job can neither count nor requeue."""
     scaled: int = 0
     """Accepted gradients that were clipped."""
     scales: float = 0.0
-    """The sum of the factors by which clipping has scaled the workers' accepted gradients, over those that
-    were clipped."""
+    """The sum of the factors by which clipping has scaled those."""
     updates: int = 0
     scaled_updates: int = 0
     """The number of the run's updates whose mean gradient was clipped."""
     update_scales: float = 0.0
-    """The sum of the factors by which clipping has scaled an update's mean gradient, over the updates that
-    were clipped."""
+    """The sum of the factors by which clipping has scaled those."""
     shrunk: int = 0
     """The number of updates that averaged fewer gradients than the usual N, because workers were missing."""
     left_out: int = 0
@@ -141,12 +132,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     unreadable_examples: list[str] = []
     """The first few dataset examples that raised an error when they were loaded, such as `dataset[357]`."""
     skipped_batches: int = 0
-    """The mini-batches that the program skipped by returning None as the loss. Other mini-batches took their
-    place."""
+    """The mini-batches that the program skipped by returning None as the loss."""
     evaluated: int = 0
     unevaluated: int = 0
-    """The number of evaluations that failed or timed out. Those that were cancelled because the job stopped
-    do not count."""
+    """The evaluations that failed or timed out, without those that were cancelled."""
     unevaluated_last: str = ""
     lost_evaluation: int | None = None
     """The iteration of the latest evaluation if that lost its worker. A repeat of it counts in its place."""
@@ -154,26 +143,21 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """Checkpoints that could not be written."""
     unsaved_last: str = ""
     noticed: dict[reasons.Reason, tuple[str, str]] = {}
-    """By reason, the message and the advice of the first warning that a component wrote to the trace as a
-    `Noticed` line. In a DDP job, a repeat with the same advice replaces it."""
+    """The fact and the remedy of each reason's `Noticed` line."""
     loss: float | None = None
     """Mean training loss of the newest update."""
     dropped_losses: RunningStats = msgspec.field(default_factory=RunningStats)
     """The loss of each dropped gradient minus the mean accepted loss of its iteration."""
     recent: dict[int, tuple[float, int]] = {}
-    """For each recent iteration, the sum and the count of the training losses of its accepted gradients. The
-    losses of late gradients are compared with their mean."""
+    """For each recent iteration, the sum and the count of its accepted gradients' losses."""
     wait_gains: RunningStats = msgspec.field(default_factory=RunningStats)
-    """Statistics of what waiting for a late gradient would have gained, over the late ones that were computed
-    to the end. A sample is the net gain in gradients: 1, less what the accepted workers could have computed
-    during the wait, and at least 0."""
+    """For each finished late gradient, 1 less what the others could have computed while waiting, or 0."""
     busy: dict[int, float] = {}
     """By recent iteration, the longest step time in seconds among its accepted gradients."""
     timing: RecentIterations = msgspec.field(default_factory=RecentIterations)
     waiting: WaitingTotals = msgspec.field(default_factory=WaitingTotals)
     waiting_since_resume: WaitingTotals | None = None
-    """The delays that affect all workers alike, such as data loading, counted only since the last resume,
-    when settings may have changed. None if the job has not resumed."""
+    """The delays of all workers alike since the last resume, which may have changed the settings."""
     steps: RecentSteps = msgspec.field(default_factory=RecentSteps)
     ddp_seconds: float = 0.0
     """In a DDP job, the sum of the iteration times."""
@@ -182,12 +166,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     possible_seconds: float = 0.0
     """In a DDP job, the time that one backup worker would have saved in the iterations that had none."""
     work_seconds: float = 0.0
-    """In a DDP job, the total time that all ranks' forward and backward passes, including skipped ones, would
-    take on machines that are not slow."""
+    """In a DDP job, the time that all passes, including skipped ones, would take on healthy machines."""
     skipped_work_seconds: float = 0.0
     possible_work_seconds: float = 0.0
-    """In a DDP job, the forward and backward time of the mini-batches that one backup worker would have
-    skipped, in the iterations that had no backup worker."""
+    """The part of it that one backup worker would have skipped, in the iterations that had none."""
     counted_passes: int = 0
     """In a DDP job, the backward passes whose number of examples is known."""
     counted_examples: int = 0
@@ -200,11 +182,9 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         *,
         is_first_manifest: bool = False,
     ) -> TimeBreakdown | None:
-        """Return how the training time divides into waiting and its causes; None if nothing was analyzed.
+        """Return how the training time divides, with advice that suits `manifest`; None if unanalyzed.
 
-        The result includes advice on those settings that the job's `manifest` could use. `batches_per_epoch`
-        is None if the dataset's length is unknown. `is_first_manifest` says that this is the manifest with
-        which the job began, as in a trace, so its values may be outdated if the job has resumed.
+        With `is_first_manifest`, as from a trace, its values may be outdated if the job has resumed.
         """
         is_ddp = bool(self.ddp_seconds) or self.steps.ddp
         breakdown = self.waiting.breakdown("rank" if is_ddp else "worker")
@@ -228,11 +208,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         return with_common_delays(self.steps.advise(breakdown, option), job, recent)
 
     def restart_advice(self) -> None:
-        """Start a new count of the delays that affect all workers alike, such as data loading.
-
-        Advice on them is then based only on the time from now on. Call it after a resume, as the job's
-        settings may have changed.
-        """
+        """After a resume, base the advice on common delays only on the time from now on."""
         self.waiting_since_resume = WaitingTotals()
 
     def batch_size(self, rank: int) -> int | None:
@@ -240,18 +216,11 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         return self.ranks[rank].batch_size if rank in self.ranks else None
 
     def saving(self, backups: int) -> float:
-        """Return the seconds that skipped backward passes have saved a DDP job.
-
-        If `backups` is 0, return what one backup worker would have saved.
-        """
+        """Return what skips have saved a DDP job or, with b = 0, what one backup worker would have."""
         return self.saved_seconds if backups else self.possible_seconds
 
     def work_left_out(self, backups: int) -> float:
-        """Return the fraction of a DDP job's compute time that belongs to skipped mini-batches.
-
-        If `backups` is 0, it is what one backup worker would have skipped. Older traces have no times, so the
-        fraction of skipped passes is returned.
-        """
+        """Return the skips' share of the compute time likewise, or of the passes in an older trace."""
         if not self.work_seconds:
             return self.skipped_ratio
         return (self.skipped_work_seconds if backups else self.possible_work_seconds) / self.work_seconds
@@ -356,10 +325,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             self.left_out_last = f"mini-batch {batch_index(line.ticket)}{error}"
 
     def _warning(self, line: Noticed) -> None:
-        """Keep a warning from the trace for the run's summary, unless one with its reason is already kept.
-
-        In a DDP job, a repeat with the same advice replaces the earlier one, as it has newer totals.
-        """
+        """Keep a reason's first warning. In a DDP job, a repeat with the same remedy has newer totals."""
         if line.reason in self.noticed:
             _, first_remedy = self.noticed[line.reason]
             if not self.ddp_seconds or line.remedy != first_remedy:

@@ -9,8 +9,7 @@ WORKER_LEFT: Final = "the worker left"
 WORKER_NEEDED: Final = "the evaluating worker is needed for training, because too few other workers are live"
 _DEADLINE_FIELD: Final = "training.evaluation.deadlineSeconds"
 _MAX_LINE_LENGTH: Final = 1000
-"""The most characters of an exception's text that are kept. It may have any length, but messages go into the
-job's status."""
+"""An exception's text may have any length, but messages go into the job's status."""
 
 
 def deadline_error(seconds: float) -> str:

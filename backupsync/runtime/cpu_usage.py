@@ -20,8 +20,7 @@ class CpuTimes(NamedTuple):
 
     running: float = 0.0
     queued: float = 0.0
-    """The seconds for which threads were runnable but waited for a CPU. Most kernels include the time for
-    which a thread was throttled."""
+    """Runnable but waiting for a CPU. Most kernels include the time for which a thread was throttled."""
     throttled: float = 0.0
     """The seconds for which the process was throttled by the CPU limit of its cgroup."""
 
@@ -105,10 +104,7 @@ def _cpu_stat() -> Path | None:
 
 
 def cgroup_file(controller: str, name: str) -> Path | None:
-    """Return the path of the file `name` of this process's cgroup (v1 or v2); None if there is none.
-
-    Inside a container, it is at the root of the cgroup mount.
-    """
+    """Return the path of the file `name` of this process's cgroup (v1 or v2); None if there is none."""
     root = Path("/sys/fs/cgroup")
     candidates = []
     try:

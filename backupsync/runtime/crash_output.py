@@ -18,8 +18,7 @@ HANG_PREFIX: Final = "it is stuck in "
 FATAL_PREFIX: Final = "Fatal Python error: "
 """The words with which `faulthandler` begins its report of a crash."""
 _MODULES: Final = re.compile(r"\n*^(?:Extension modules: )?\S+(?:, \S+)* \(total: \d+\)$", re.MULTILINE)
-"""Matches the list of extension modules that `faulthandler` prints after a crash, even if its start was cut
-off."""
+"""Matches the list of extension modules after a crash, even if its start was cut off."""
 _C_STACK: Final = re.compile(r"\n*^Current thread's C stack trace.*(?:\n  .*)*", re.MULTILINE)
 """Matches the C stack that Python 3.14 adds, unless `enable_crash_reports` was the last to configure it."""
 _FRAME: Final = re.compile(r'^ +File "(?P<file>.+)", line (?P<line>\d+) in (?P<function>.+)$', re.MULTILINE)
@@ -49,10 +48,7 @@ class _Names(frozenset[str]):
 
 
 def enable_crash_reports(descriptor: int = 2, *, all_threads: bool = True) -> None:
-    """Write the Python stack to a file descriptor if this process crashes.
-
-    The C stack is left out, because it would push the Python stack out of the end of the log.
-    """
+    """Write the Python stack after a crash, without the C stack, which would push it out of the log."""
     if sys.version_info >= (3, 14):
         faulthandler.enable(descriptor, all_threads, c_stack=False)
     else:
@@ -60,10 +56,7 @@ def enable_crash_reports(descriptor: int = 2, *, all_threads: bool = True) -> No
 
 
 def list_no_modules() -> None:
-    """Keep `faulthandler` from listing the currently loaded extension modules after a crash.
-
-    The long list would push the stack out of the end of the log that the kubelet keeps.
-    """
+    """Keep `faulthandler` from listing the currently loaded extension modules after a crash."""
     Patch.CRASH_OUTPUT.replace(sys, "stdlib_module_names", _Names.of(sys.stdlib_module_names, sys.modules))
 
 
@@ -78,10 +71,7 @@ def parse_frames(text: str) -> list[tuple[str, int, str]]:
 
 
 def summarize_crash(text: str) -> str:
-    """Shorten `faulthandler`'s crash report to one line: the error and its location.
-
-    A `text` that does not begin with such a report is returned unchanged.
-    """
+    """Shorten `faulthandler`'s crash report to the error and its location. Other text is unchanged."""
     if not text.startswith(FATAL_PREFIX):
         return text
     current_thread = max(text.find(_CURRENT), 0)

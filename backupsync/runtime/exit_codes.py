@@ -11,8 +11,7 @@ NO_CHECKPOINT: Final = "finds no checkpoint in"
 NO_DEBUGGER: Final = "but this worker has no terminal for a debugger"
 """Part of the message of a worker that exits with BAD_INPUT because its program has reached a breakpoint."""
 OTHER_PROGRAM: Final = "this worker does not run the job's program"
-"""Part of the message of a worker that exits with BAD_INPUT because its files or frozen parameters differ
-from those of the job's other workers."""
+"""Part of the message of a worker that exits with BAD_INPUT for other files or frozen parameters."""
 OTHER_MODEL: Final = "every worker needs the model that the job started with"
 """Part of the message of a worker that exits with BAD_INPUT because its model has other tensors."""
 COUPLES_TENSORS: Final = "the optimizer couples its tensors"
@@ -77,8 +76,7 @@ _SIGNAL_ORDER: Final = (
     "TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS"
 )
 _SIGNAL_NAMES: Final = dict(enumerate(_SIGNAL_ORDER.split(), 1)) | {34: "RTMIN", 64: "RTMAX"}
-"""The names of Linux's signals by number. They are listed here because a client on macOS or Windows, whose
-own numbers differ, also describes the exits of pods."""
+"""Linux's signals by number. A client on macOS or Windows, whose numbers differ, needs them for pods."""
 _SIGNAL_CAUSES: Final = {
     "SIGSEGV": "a library accessed invalid memory",
     "SIGBUS": "a mapped file was truncated, or shared memory (/dev/shm) is full",

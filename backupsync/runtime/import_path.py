@@ -69,10 +69,7 @@ def forget_shadowed_modules(directories: list[str]) -> None:
 
 @contextmanager
 def hide_program_directories() -> Iterator[None]:
-    """Take the directories of the user's program off `sys.path` for the duration of the block.
-
-    Their files then cannot shadow BackupSync's imports in an interpreter that multiprocessing starts.
-    """
+    """Take the program's directories off `sys.path`, so that a new interpreter's imports are not shadowed."""
     original = sys.path[:]
     sys.path[:] = [place for place in original if place not in _programs]
     standard_library_first()
@@ -115,10 +112,7 @@ def _is_found_in(name: str, places: list[str]) -> bool:
 
 
 def program_directory_of(manifest: Path) -> Path:
-    """Return the directory in which to look for the program, which is the manifest's directory.
-
-    For a manifest read from a pipe (`backupsync run <(sed ... job.yaml)`), it is the working directory.
-    """
+    """Return the manifest's directory or, for a manifest from a pipe, the working directory."""
     folder = manifest.parent.absolute()
     return Path.cwd() if folder.parts[1:2] in (("dev",), ("proc",)) else folder
 

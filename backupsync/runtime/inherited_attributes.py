@@ -26,18 +26,14 @@ from backupsync.reasons import Notice
 from backupsync.runtime.patches import Patch
 
 VARIABLE: Final = "BACKUPSYNC_ASSIGNED"
-"""The environment variable that names the file in which the caller of `backupsync.run` passes its module and
-class attributes to the workers. The file has a pickled dict of pickled `ModuleRecord`s by module name."""
+"""Names the file with a pickled dict of pickled `ModuleRecord`s, by module name."""
 VALUES_SUFFIX: Final = ".values"
-"""The suffix of a second file, with the pickles of the values that are not simple. A worker reads one of them
-only if its own value differs."""
+"""The suffix of a second file with the other values' pickles, each read only if the worker's differs."""
 
 _MOST_ITEMS: Final = 1000
-"""The most items that a collection in a module or class attribute may have to be copied from the caller of
-`backupsync.run` to the workers. A longer one is data, not a setting."""
+"""The longest collection that is copied to the workers. A longer one is data, not a setting."""
 _DESCRIBED_ITEMS: Final = 64
-"""A list, tuple or dict that cannot be copied from the caller of `backupsync.run` to a worker is compared
-between the two by its length and this many leading items."""
+"""A collection that cannot be copied is compared by its length and this many leading items."""
 _REASON: Final = reasons.ASSIGNED_IN_THE_CALLER
 _REMEDY: Final = 'pass such values as settings={"program.args": …}'
 
@@ -46,37 +42,24 @@ class AttributeRecord(NamedTuple):
     """The attributes of a class or module in the process that called `backupsync.run`."""
 
     owner: Any
-    """The class or module that has the attributes. Inside a `ModuleRecord`, it is instead the attribute names
-    that lead to it from the module."""
+    """The class or module or, inside a `ModuleRecord`, the attribute names that lead to it."""
     plain: dict[str, object]
     """The attribute values that are simple enough to be copied to the workers, by attribute name."""
     others: Collection[str]
-    """The other attributes: their names, or a mapping from each name to a text that describes its value for
-    comparison.
-
-    A name without a description cannot be compared, so it always counts as different.
-    """
+    """The other names, perhaps mapped to descriptions. One without any always counts as different."""
     offsets: Mapping[str, int] = MappingProxyType({})
     """For those of `others` that can be sent, where their pickles begin in the file of values."""
 
 
 class ModuleRecord(NamedTuple):
-    """The attributes of one module and its classes in the process that called `backupsync.run`.
-
-    `file` is the module's real path. `owners` has the records of the module and its classes, whose `owner` is
-    the attribute names that lead there from the module.
-    """
+    """The attributes of one module and its classes in the caller. `file` is the module's real path."""
 
     file: str
     owners: list[AttributeRecord]
 
 
 def is_plain(value: object, depth: int = 4) -> bool:
-    """Whether a value is simple enough to be copied from the caller of `backupsync.run` to the workers.
-
-    That holds for None, strings, numbers, paths, enums, torch dtypes and devices, and small collections of
-    them that are nested at most `depth` deep.
-    """
+    """Whether a value is simple enough to be copied to the workers."""
     if type(value) in (list, tuple, set, frozenset, dict) and isinstance(value, Collection):
         if not depth or len(value) > _MOST_ITEMS:
             return False
@@ -88,11 +71,7 @@ def is_plain(value: object, depth: int = 4) -> bool:
 
 
 def describe(value: Any, *, arrays: bool = False, depth: int = 3) -> str:
-    """Return a text for a value, by which it is compared with its counterpart in another process.
-
-    With `arrays`, the text includes the contents of small tensors and NumPy arrays. `depth` limits how many
-    levels of nested objects are described.
-    """
+    """Return a text by which a value is compared across processes; with `arrays`, also small tensors."""
     kind = type(value)
     inner = partial(describe, arrays=arrays, depth=depth - 1)
     with suppress(Exception):  # a user-defined object may raise anywhere here
@@ -145,21 +124,14 @@ def is_installed(module: ModuleType | None) -> bool:
 
 
 def _holds_settings(kind: type) -> bool:
-    """Whether objects of this type hold the user's settings, and so are compared by their attributes.
-
-    Library objects such as loggers do not, as their state always differs between processes.
-    """
+    """Whether objects of this type hold the user's settings. Loggers and the like always differ."""
     if is_dataclass(kind) or kind in (SimpleNamespace, Namespace) or kind.__module__.startswith("torch.nn."):
         return True
     return not is_installed(sys.modules.get(kind.__module__))
 
 
 def take_over(assigned: list[AttributeRecord], notice: Notice, values_file: Path | None = None) -> None:
-    """In a worker, set the class and module attributes to the values they have in `backupsync.run`'s caller.
-
-    Attributes that still differ, because they could not be sent or set, are reported through `notice`.
-    `values_file` has the pickles to which the records refer.
-    """
+    """Set the attributes to the caller's values, and report those that could not be sent or set."""
     for owner, plain, others, offsets in assigned:
         in_worker = vars(owner)
         # A module's arrays are data, often random, so only the arrays of a class are compared by content.
@@ -211,10 +183,7 @@ class AttributeImportHook:
         self._notice: Notice | None = None
 
     def install(self) -> None:
-        """Install this hook, which gives modules the attribute values from `backupsync.run`'s caller.
-
-        It does nothing unless the job was started by `backupsync.run`.
-        """
+        """Install this hook, if the job was started by `backupsync.run`."""
         if (file := os.environ.get(VARIABLE)) is None:
             return
         self._records = pickle.loads(Path(file).read_bytes())  # noqa: S301 -- the caller's own
@@ -224,20 +193,14 @@ class AttributeImportHook:
             self._imported += [name for name in self._records if name in sys.modules]
 
     def report_to(self, notice: Notice) -> None:
-        """Use `notice` to warn of attributes that differ from those in the caller of `backupsync.run`.
-
-        The differences found so far are reported at once, and later ones as they are found.
-        """
+        """Report differing attributes to `notice`: those found so far, and later ones as they come."""
         self._notice = notice
         if self._facts:
             notice(_REASON, "; ".join(self._facts)[:1024], _REMEDY)
 
     @contextmanager
     def deferred(self) -> Iterator[None]:
-        """Delay setting the attributes from `backupsync.run`'s caller until the outermost such block ends.
-
-        Each import runs in such a block, because modules also assign to each other as they load.
-        """
+        """Delay setting attributes until the outermost import ends, as modules assign to each other."""
         self._depth += 1
         try:
             yield
@@ -249,11 +212,7 @@ class AttributeImportHook:
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return the module spec that the other finders find, with a loader that also sets attributes.
-
-        Once the module has run, it gets the values from `backupsync.run`'s caller. Return None for a module
-        without such values.
-        """
+        """Return the other finders' spec with a loader that also sets attributes; None if it has none."""
         if name not in self._records:
             return None
         finders = [finder for finder in sys.meta_path if finder is not self and hasattr(finder, "find_spec")]
@@ -286,5 +245,4 @@ class AttributeImportHook:
 
 
 ASSIGNMENTS: Final = AttributeImportHook()
-"""This process's import hook that copies module and class attributes from the caller of `backupsync.run`.
-Worker processes and their data loader processes install it."""
+"""Worker processes and their data loader processes install it."""

@@ -9,10 +9,7 @@ import backupsync
 
 
 def versions() -> dict[str, str]:
-    """Return the versions of BackupSync, Python, torch and NumPy, and torch's CPU capability.
-
-    Replaying a recorded run is bit-exact only if they match that run's.
-    """
+    """Return the versions of BackupSync, Python, torch and NumPy, and torch's CPU capability."""
     return {
         "backupsync": backupsync.__version__,
         "python": platform.python_version(),

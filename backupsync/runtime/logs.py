@@ -65,10 +65,7 @@ def as_text(log: str, prefix: str = "") -> str:
 
 
 def without_routine_lines(log: str) -> str:
-    """Return a text or JSON log without its INFO lines, which do not explain why a process exited.
-
-    A JSON record with a traceback is kept.
-    """
+    """Return a text or JSON log without its INFO lines, which do not explain why a process exited."""
     return "\n".join(line for line in log.split("\n") if not _is_routine(line))
 
 
@@ -140,10 +137,7 @@ class _StderrHandler(logging.StreamHandler[Any]):
 
 
 def formatter(log_format: str, role: str, fields: Mapping[str, Any]) -> logging.Formatter:
-    """Return a log formatter for `log_format`, "text" or "json".
-
-    It labels each line with the process's `role`, such as "worker", and with `fields` such as job and rank.
-    """
+    """Return a log formatter for `log_format`, "text" or "json"."""
     if log_format == "json":
         return _JsonFormatter({"role": role, **fields})
     who = role

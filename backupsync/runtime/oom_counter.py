@@ -7,10 +7,7 @@ _CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 
 
 def oom_kills(root: Path = _CGROUP_ROOT, membership: Path = Path("/proc/self/cgroup")) -> int | None:
-    """Return the number of out-of-memory kills in this process's cgroup; None if it is unavailable.
-
-    `root` is where the cgroup file system is mounted, and the file `membership` lists the process's cgroups.
-    """
+    """Return the number of out-of-memory kills in this process's cgroup; None if it is unavailable."""
     for file in _counter_files(root, membership):
         try:
             text = file.read_text(encoding="ascii")

@@ -8,10 +8,7 @@ OutputKind = Literal["stdout", "stderr", "warning"]
 
 
 class OutputRecord(Struct, frozen=True, array_like=True):
-    """One write of a worker's program to stdout or stderr, or one Python warning.
-
-    In a local job, workers append these as JSON lines to a file that `backupsync run` reads.
-    """
+    """One write to stdout or stderr, or one Python warning, which a worker appends as a JSON line."""
 
     kind: OutputKind
     text: str

@@ -1,6 +1,4 @@
-"""Lists and installs the patches of Python, torch and NumPy.
-
-docs/reference/patches.md explains them.
+"""Lists and installs the patches of Python, torch and NumPy, which docs/reference/patches.md explains.
 
 A patch replaces a function or a property of another library, or adds a hook for the whole process.
 """
@@ -61,26 +59,17 @@ class Patch(Enum):
         self._names = {target.rpartition(".")[2] for target in targets.split()}
 
     def replace(self, owner: Any, name: str, value: Any) -> ExitStack:
-        """Monkey-patch the attribute `name` of `owner`, which this group of patches must list.
-
-        Closing the result, for example by a `with` block, undoes the patch.
-        """
+        """Patch an attribute that this group lists. Closing the result undoes the patch."""
         self._check(name)
         return replaced(owner, name, value)
 
     def wrap(self, owner: Any, name: str, decorator: Callable[[Function], Function]) -> ExitStack:
-        """Replace the function `name` of `owner` with its decorated version, keeping its name and signature.
-
-        Closing the result undoes the patch.
-        """
+        """Likewise replace a function with its decorated version, keeping its name and signature."""
         original = getattr(owner, name)
         return self.replace(owner, name, wraps(original)(decorator(original)))
 
     def add_hook(self, register: Callable[[Any], Handle], hook: Function) -> Handle:
-        """Install a process-wide hook by calling a library's `register(hook)`, and return its handle.
-
-        The name of `register` must be among those that this group of patches declares.
-        """
+        """Install a process-wide hook through a library's `register`, which this group must list."""
         self._check(register.__name__)
         return register(hook)
 

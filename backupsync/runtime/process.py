@@ -23,8 +23,7 @@ with suppress(ImportError):  # the command line also imports this module on Wind
     import resource
 
 BASE_FILES: Final = 64
-"""The file descriptors that the process which manages a job, or its aggregator, needs regardless of the
-number of workers, for logs, the trace, checkpoints and HTTP."""
+"""The descriptors that a backend or an aggregator needs for logs, the trace, checkpoints and HTTP."""
 EXIT_TIMEOUT_SECONDS: Final = 10.0
 """How long `fast_exit` lets `atexit` functions and the flushing of files take, as they may block forever."""
 _NO_MEMORY_LIMIT: Final = 1 << 62
@@ -56,20 +55,14 @@ def memory_limit_bytes() -> int | None:
 
 
 def raise_open_file_limit() -> None:
-    """Raise the soft limit on open files to the hard limit.
-
-    The usual 1024 only protects `select`, which is not used.
-    """
+    """Raise the soft limit to the hard one. The usual 1024 only protects `select`, which is not used."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def require_open_files(workers: int, *, per_worker: int, others: int = 0) -> None:
-    """Ensure that this process can open `per_worker` files for each worker, plus `others` and `BASE_FILES`.
-
-    It raises the soft limit if needed. Raises TooFewFiles if the hard limit is too low.
-    """
+    """Raise the soft limit on open files as far as needed. Raises TooFewFiles if the hard one is too low."""
     base = BASE_FILES + others
     needed = base + per_worker * workers
     if needed > allowed_files():
@@ -99,7 +92,6 @@ def fast_exit(code: int) -> NoReturn:
 
 
 def _flush_files() -> None:
-    """Flush all open files, including the standard streams."""
     # Use type(), because isinstance() can run code of the program's objects.
     files = [value for value in gc.get_objects() if issubclass(type(value), _BUFFERED)]
     # Flush text wrappers first, since they write into the buffers below them.
@@ -163,10 +155,7 @@ def _continue_as_child() -> None:
 
 
 def refuse(role: str, error: BackupSyncError) -> NoReturn:
-    """Print `error`, write it as the termination message, and exit with the code for a bad configuration.
-
-    `role`, such as `worker`, names this process in the printed line.
-    """
+    """Print `error`, write it as the termination message, and exit with the code for a bad configuration."""
     sys.stderr.write(f"backupsync {role}: {error}\n")
     write_termination_message(str(error))
     end(Exit.CONFIGURATION)

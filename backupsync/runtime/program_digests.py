@@ -20,8 +20,7 @@ from backupsync.runtime.patches import Patch
 from backupsync.wire.messages import MAX_PROGRAM_FILES
 
 _CONFIGURATION: Final = re.compile(r"(\.(py|ya?ml|toml|ini|cfg|gin)|(conf|param|setting|opt)[^.]*\.json)$")
-"""Matches the names of source and configuration files. Other JSON files are often results, which change while
-a job trains."""
+"""Matches source and configuration files. Other JSON files are often results, which keep changing."""
 _LARGEST_BYTES: Final = 1 << 20
 """The largest configuration file that is hashed to compare workers; a larger file is treated as data."""
 _INSTALLED: Final = frozenset({"site-packages", "dist-packages"})
@@ -35,8 +34,7 @@ _OURS: Final = tuple(
 _STANDARD_LIBRARY: Final = Path(sysconfig.get_path("stdlib"))
 _MAX_NAME_LENGTH: Final = 512
 _SHARED_SLOTS: Final = MAX_PROGRAM_FILES // 2
-"""Once this many files are recorded, only those that are read from the program directory are added, so that a
-large library or many outputs cannot crowd them out."""
+"""Beyond this, only the program directory's files are added, so that a library cannot crowd them out."""
 
 
 def is_user_file(path: Path) -> bool:
@@ -47,11 +45,7 @@ def is_user_file(path: Path) -> bool:
 
 
 def user_packages(entrypoint: str | None) -> set[str]:
-    """Return the names of the top-level packages that count as the user's code even in site-packages.
-
-    They are the package of `entrypoint` (`module:Class`), and those that pip installed from a directory or
-    from version control.
-    """
+    """Return the packages that are the user's code even in site-packages; see `ProgramFiles`."""
     module = (entrypoint or "").partition(":")[0]
     return {module.partition(".")[0], *_installed_from_source()}
 
@@ -78,19 +72,14 @@ class ProgramFiles:
         and of a few other things that must agree between workers, such as the examples' lengths. A file that
         the program writes has None. Entries are only appended, and a later one for a name applies."""
         self.records_configuration = True
-        """Whether configuration files that the program opens are still hashed. It is turned off when training
-        starts, because a file that the loop reads may be meant to change."""
+        """It is turned off when training starts: a file that the loop reads may be meant to change."""
         self._hashed: set[str] = set()
         self._written: set[str] = set()
         self._directory = Path()
         self._packages: set[str] = set()
 
     def watch(self, directory: str, entrypoint: str | None) -> None:
-        """Install an audit hook that hashes the user's source and configuration files as they are used.
-
-        Configuration files count only under the program's `directory`. The package of `entrypoint`
-        (`module:Class`) counts even if it is installed. The hook stays for the life of the process.
-        """
+        """Install an audit hook, for the life of the process, that hashes the files as they are used."""
         self._directory = Path(directory).resolve()
         self._packages = user_packages(entrypoint)
         handlers = self._handlers()
@@ -129,10 +118,7 @@ class ProgramFiles:
                 self._note_output(name, is_code=is_code)
 
     def _note_output(self, name: str, *, is_code: bool) -> None:
-        """Report a file as an output of the program, which may therefore differ between workers.
-
-        That holds for code only if it is generated before it is used. A later change of it is an edit.
-        """
+        """Report a file as an output, which may differ between workers. Changing used code is an edit."""
         if name in self._written or (is_code and name in self._hashed):
             return
         if name in self._hashed or len(self.digests) < _SHARED_SLOTS:
@@ -157,10 +143,7 @@ class ProgramFiles:
         self.digests.append((name.encode(errors="replace").decode()[-_MAX_NAME_LENGTH:], digest))
 
     def _name_of(self, path: Path, *, is_code: bool) -> str | None:
-        """Return the name under which a file's digest is compared, which is the same in every worker.
-
-        Return None if the file is not part of the user's program.
-        """
+        """Return a file's name, which is the same in every worker; None if it is not the program's."""
         if not is_user_file(path):
             installed = [index for index, part in enumerate(path.parts) if part in _INSTALLED]
             if not is_code or not installed or any(map(path.is_relative_to, _OURS)):

@@ -24,20 +24,15 @@ DEFAULT_PATH: Final = "/dev/termination-log"
 MAX_BYTES: Final = 4096
 """The most bytes of a container's termination message that the kubelet reads."""
 GUARANTEED_BYTES: Final = 12 * 1024 // 6
-"""The bytes of a container's termination message that the kubelet is sure to keep in a pod with up to six
-containers, which share 12 KiB."""
+"""What the kubelet is sure to keep in a pod with up to six containers, which share 12 KiB."""
 STOPPED_WITH_OTHERS: Final = "stopped because another worker was told to stop"
-"""The termination message of a DDP worker that got no SIGTERM itself, but stopped its script along with a
-worker that did. It exits with the code RESTART (75)."""
+"""The message of a DDP worker that exits with RESTART because another one got SIGTERM."""
 SAVE_FAILED: Final = "the script may not have saved"
-"""Part of the termination message of a DDP worker whose script failed while it was being stopped, and so may
-not have saved a checkpoint."""
+"""Part of the message of a DDP worker whose script failed while it was being stopped."""
 LOST_PEER: Final = "lost its connection to another rank"
-"""Ends the termination message of a script that failed while it was being stopped, if it failed only because
-it lost its connection to another rank."""
+"""Ends that message if the script failed only because it lost its connection to another rank."""
 PROGRAM_EXITED: Final = "the program exited with"
-"""Starts the termination message of a worker whose program chose its own exit code. Such a code does not
-stand for a signal, even if it is above 128."""
+"""Starts the message if the program chose its exit code, which is then no signal even above 128."""
 OUT_OF_MEMORY: Final = "out of memory"
 """Part of the message of a process that exits with 137 because an allocation failed."""
 _OPTIONAL_FIELDS: Final[dict[str, Any]] = {
@@ -52,8 +47,7 @@ _OPTIONAL_FIELDS: Final[dict[str, Any]] = {
     "timing": None,
     "memory_needs": None,
 }
-"""The fields of the aggregator's final status that may be emptied to fit it into a termination message, with
-their empty values. The most important come first, and are emptied last."""
+"""The empty values of the final status's fields that may be dropped, the most important first."""
 _CUT: Final = "...\n"
 _AT_TIME: Final = "at Unix time"
 _RANK_FAILURE: Final = re.compile(rf"rank (\d+) (.+) \({_AT_TIME} (\d+\.\d+)\)(?:\n|$)")
@@ -75,8 +69,7 @@ class RankFailure(NamedTuple):
     time: float
     """The Unix time of the failure."""
     cause: str
-    """How the rank failed, in words that follow "rank 3", such as "raised ValueError at train.py, line 7: no
-    data" or "exited with code 2"."""
+    """Words that follow "rank 3", such as "exited with code 2"."""
     traceback: str = ""
 
     @property
@@ -166,11 +159,7 @@ def tail(text: str, limit: int = GUARANTEED_BYTES) -> str:
 
 
 def encode_final_status(status: AggregatorStatus) -> str:
-    """Encode the aggregator's final status as one line of JSON that fits into a termination message.
-
-    The lists of workers, of copies of the shards' parameters and of refused connections are always omitted.
-    Metrics, warnings and the start of the message are dropped as needed.
-    """
+    """Encode the aggregator's final status as one line of JSON that fits into a termination message."""
     status = structs.replace(status, members=(), supervisors=(), parts=(), shard_silence=None, refusals=())
     status = _shorten_message(structs.replace(status, version_conflict=""))
     for name in reversed(_OPTIONAL_FIELDS):
@@ -195,10 +184,7 @@ def _line(status: AggregatorStatus) -> bytes:
 
 
 def _shorten_message(status: AggregatorStatus) -> AggregatorStatus:
-    """Return the aggregator's status with the start of its `message` cut to fit a termination message.
-
-    It is cut until the status's JSON, with `_OPTIONAL_FIELDS` emptied, has at most `GUARANTEED_BYTES`.
-    """
+    """Cut the start of `message` until the status without its optional fields is sure to fit."""
     while status.message:
         excess_bytes = len(_line(structs.replace(status, **_OPTIONAL_FIELDS))) - GUARANTEED_BYTES
         if excess_bytes <= 0:

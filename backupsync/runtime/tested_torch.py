@@ -7,8 +7,7 @@ from backupsync import reasons
 from backupsync.reasons import Remark
 
 NEWEST_TESTED_TORCH: Final = (2, 16)
-"""The (major, minor) version of the newest torch that BackupSync is tested with, as in constraints.txt. Its
-patch releases count as tested, as they only fix bugs."""
+"""As in constraints.txt. Patch releases count as tested, as they only fix bugs."""
 
 
 def untested_torch_warning(version: str) -> Remark | None:

@@ -20,17 +20,13 @@ from backupsync.launch_config import WorkerLaunch
 from backupsync.upload.working_copy import copy_project, written_files
 
 OWN_DIRECTORY: Final = ".backupsync"
-"""The subdirectory for BackupSync's own files in a script's working directory, by which such a working
-directory is also recognized. The aggregator writes its trace there if it can mount the volume."""
+"""BackupSync's own subdirectory, by which a script's working directory is also recognized."""
 MAX_LINKS: Final = 2000
-"""The limit on the symbolic links that mirror the program's subdirectories in a script's working directory. A
-subdirectory that would exceed it, such as a dataset, is linked as a whole."""
+"""A subdirectory that would exceed this many links, such as a dataset, is linked as a whole."""
 NEW_ATTEMPT: Final = "this worker starts the ranks of attempt %d"
-"""The line that a DDP worker logs when it restarts its ranks inside the same pod, which separates their
-output from that before the restart. The number rises with each restart."""
+"""The log line that separates the output of a restart in place from that before it."""
 FILES_WAIT_SECONDS: Final = 600.0
-"""How long the pod of a DDP worker stays for `get-files` if its files could not be copied to worker 0's
-volume. It holds its GPUs meanwhile."""
+"""How long a pod, with its GPUs, stays for `get-files` if its files could not be copied to worker 0."""
 
 _log = logging.getLogger(__name__)
 
@@ -51,10 +47,9 @@ def has_own_version(launch: WorkerLaunch) -> bool:
 
 
 def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
-    """Copy or link the user's program into the worker's working directory, if it has one, and change to it.
+    """Put the program into the working directory, if any, enter it, and return the new launch.
 
-    `launch` is the worker's start-up configuration, which is returned with the program's new location. Raises
-    BackupSyncError if the directory cannot be prepared, or is empty although a DDP job resumes in it.
+    Raises BackupSyncError if the directory cannot be prepared, or is empty although a DDP job resumes in it.
     """
     if not launch.working_directory:
         return launch
@@ -81,11 +76,7 @@ def enter_working_directory(launch: WorkerLaunch) -> WorkerLaunch:
 
 
 def saved_output_paths(directory: str, uid: str, rank: int, attempt: int) -> tuple[str, str]:
-    """Return the paths of the rotated and the current log file of a DDP worker in its working directory.
-
-    `uid` is the job's UID. `attempt` counts from 1, and rises each time the worker is replaced or its ranks
-    restart.
-    """
+    """Return the paths of the rotated and the current log file of a DDP worker in its working directory."""
     path = f"{directory}/{OWN_DIRECTORY}/logs/{uid}/worker-{rank}-{attempt}.log"
     return f"{path}.1", path
 
@@ -109,10 +100,7 @@ def warn_of_lost_files(launch: WorkerLaunch) -> None:
 
 
 def link_program(program: Path, directory: Path) -> None:
-    """Symlink the files of the directory `program` into `directory`.
-
-    Files that the script wrote there stay.
-    """
+    """Symlink the files of the directory `program` into `directory`. Files that the script wrote stay."""
     if program == directory:
         return
     links_left = MAX_LINKS
@@ -151,10 +139,7 @@ def _is_own_directory(entry: Path) -> bool:
 
 
 def _remove_dangling_links(source: Path, target: Path) -> None:
-    """Remove the symbolic links in `target` to files that the program's directory `source` no longer has.
-
-    The other links stay, as other workers may be using them.
-    """
+    """Remove the links to files that `source` no longer has. Other workers may be using the rest."""
     for link in target.iterdir():
         with suppress(FileNotFoundError):
             if is_symlink(link) and link.readlink() == source / link.name and not exists(link):

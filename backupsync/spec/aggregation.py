@@ -13,8 +13,7 @@ MAX_WORKERS: Final = 1000
 """Upper limit of N + b: every rank has an entry in the job's status, which is one Kubernetes object."""
 MAX_SHARDS: Final = 128
 DEFAULT_OUTER_OPTIMIZER: Final = {"name": "SGD", "lr": 1.0, "momentum": 0.5, "nesterov": True}
-"""The default of `outerOptimizer`, which the aggregator applies to the workers' mean parameter change in a
-job with `localSteps`."""
+"""The default of `outerOptimizer`."""
 _ShardCount = Annotated[int, Field(ge=1, le=MAX_SHARDS)]
 
 
@@ -232,18 +231,12 @@ class AggregationSpec(SpecModel):
 
     @property
     def shard_replicas(self) -> int:
-        """The number of shard processes or pods, which is 0 if the aggregator holds the parameters.
-
-        It is also 0 for Auto, which only the operator replaces by a number.
-        """
+        """The number of shard processes; 0 if the aggregator holds the parameters, and for Auto."""
         return self.shards if isinstance(self.shards, int) and self.shards > 1 else 0
 
     @property
     def keeps_state(self) -> bool:
-        """Whether workers keep their local optimizer state from one synchronization to the next.
-
-        A worker's result then depends on the mini-batches that it has computed before.
-        """
+        """Whether workers keep their local optimizer state, so that results depend on earlier batches."""
         return self.steps > 1 and self.local_state != "Reset"
 
     @property
@@ -262,11 +255,7 @@ class AggregationSpec(SpecModel):
         return self.workers + self.backup_workers
 
     def in_force(self, required: int, backups: int) -> tuple[int, int]:
-        """Return the N and b in effect: `required` and `backups` as the aggregator reports them.
-
-        Those of the spec are returned while `required` is 0, and always in mode Async, where the aggregator
-        reports one gradient per update.
-        """
+        """Return the N and b that the aggregator reports, or the spec's if it has none or in mode Async."""
         if self.mode is Mode.ASYNC or not required:
             return self.workers, self.backup_workers
         return required, backups

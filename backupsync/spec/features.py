@@ -28,17 +28,14 @@ from backupsync.spec.validation import BrokenRules
 Spec = BaseModel | Mapping[str, Any]
 """A job's `spec`, as a model or as the plain data of a manifest."""
 Changes = Mapping[str, Any]
-"""New values for manifest fields, by their path below `spec`, such as `{"aggregation.shards": 4}`. None
-removes a field."""
+"""New values by their path below `spec`, such as `{"aggregation.shards": 4}`. None removes a field."""
 _Reader = Callable[[str], Any]
 """A function that returns the value of the manifest field at a path below `spec`, or None if it is unset."""
 
 PLACEHOLDER: Final = re.compile(r"\{([\w.]+)\}")
-"""Matches a placeholder such as `{aggregation.shards}` in a validation rule's error message. It stands for
-the value of the manifest field that it names."""
+"""Matches `{aggregation.shards}` in a rule's message, which stands for the value of that field."""
 _SECTIONS_WITH_RULES: Final = ("program", "aggregation", "aggregation.wire")
-"""The manifest sections whose models check their own rules on which features combine. The model of `spec`
-checks all other rules."""
+"""The sections whose models check their own rules. The model of `spec` checks all others."""
 
 
 class On(Enum):
@@ -82,16 +79,13 @@ class Rule(NamedTuple):
 
     feature: Feature
     message: str
-    """The validation error for a manifest that breaks the rule. A placeholder such as `{aggregation.shards}`
-    stands for the value of that field."""
+    """The error for a manifest that breaks the rule; see `PLACEHOLDER`."""
     excludes: tuple[Feature, ...] = ()
     requires: Feature | None = None
     message_without_values: str = ""
-    """The variant of the error `message` without placeholders, for the CRD. If empty, `message` without its
-    final parenthesis is used."""
+    """The CRD's variant. If empty, `message` without its final parenthesis is used."""
     blames: str = ""
-    """The path of the field that the API server names in this rule's validation error; if empty, it names the
-    whole section."""
+    """The field that the API server names in the error; if empty, it names the whole section."""
 
     @property
     def paths(self) -> list[str]:
@@ -101,10 +95,7 @@ class Rule(NamedTuple):
 
     @property
     def section(self) -> str:
-        """The path of the manifest section whose model checks this rule; empty for `spec`.
-
-        It is the innermost of `_SECTIONS_WITH_RULES` that contains all of the rule's fields.
-        """
+        """The innermost of `_SECTIONS_WITH_RULES` that has all of the rule's fields; empty for `spec`."""
         containing = (
             section
             for section in _SECTIONS_WITH_RULES
@@ -181,8 +172,7 @@ CHECKPOINT_SETTINGS: Final = (
 )
 
 WITHOUT_MEAN_GRADIENT: Final = (DDP, ASYNC, LOCAL_STEPS)
-"""The features with which the aggregator does not step the manifest's optimizer with the mean of each
-iteration's gradients: the script runs the optimizer, or updates are made in another way."""
+"""The features with which the aggregator does not step with each iteration's mean gradient."""
 
 
 # 2. The rules. The errors of one section are reported in this order.
@@ -432,10 +422,7 @@ def is_on(spec: Spec, feature: Feature) -> bool:
 
 
 def check_section(section: str, model: BaseModel) -> None:
-    """Raise BrokenRules if the manifest section `model` combines features that are incompatible.
-
-    `section` is its path below `spec`. The error lists every rule that is broken.
-    """
+    """Raise BrokenRules with every rule that the manifest's `section` breaks."""
     read = partial(_value_in_section, section, model)
     errors = []
     for rule in _rules_of(section):
@@ -471,7 +458,6 @@ def _value_in_section(section: str, model: BaseModel, path: str) -> Any:
 
 @cache
 def _attribute_name(name: str) -> str:
-    """Convert a manifest field's camelCase name into its Python attribute name."""
     return f"{name}_" if keyword.iskeyword(name) else to_snake(name)
 
 

@@ -45,8 +45,7 @@ from backupsync.spec.worker_minimum import minimum_workers, threshold_cause, too
 API_VERSION = "backupsync.dev/v1alpha1"
 KIND = "BackupSyncJob"
 AUTO_SHARDS_LABEL: Final = "backupsync.dev/auto-shards"
-"""A label of the job. If "true", the operator has chosen the number of shards, so a small model may leave
-some of them empty."""
+"""Says that the operator has chosen the number of shards, so a small model may leave some empty."""
 DEFAULT_LABEL_PREFIX: Final = "defaults.backupsync.dev/"
 """With a field's path, a label in the manifest of a job's processes that marks the value as a default."""
 # Metadata that the API server adds. It is ignored, so that the output of `kubectl get -o yaml` is valid.
@@ -112,7 +111,6 @@ class _DdpTraining(dict[str, Any]):
 
 
 def _is_ddp(document: Any) -> bool:
-    """Whether the spec `document`, which may be partly validated, sets `program.ddp`."""
     program = value_at(document, "program")
     fields = vars(program) if isinstance(program, ProgramSpec) else program
     return value_at(fields, "ddp") is True
@@ -164,10 +162,7 @@ class JobSpec(SpecModel):
 
     @property
     def averages_gradients(self) -> bool:
-        """Whether the optimizer that the manifest declares steps with the mean gradient of each iteration.
-
-        That is not so in DDP mode, in mode Async or with local steps.
-        """
+        """Whether the optimizer that the manifest declares steps with the mean gradient of each iteration."""
         return not any(features.is_on(self, feature) for feature in features.WITHOUT_MEAN_GRADIENT)
 
     @property
@@ -204,10 +199,7 @@ class JobSpec(SpecModel):
 
     @property
     def ticket_size(self) -> int:
-        """The number of examples that a worker trains on for one gradient message.
-
-        That is the batch size times the local steps, the optimizer steps that it takes by itself per message.
-        """
+        """The number of examples behind one gradient message, over all its local steps."""
         return self.training.batch_size * self.aggregation.steps
 
     @property
@@ -218,10 +210,7 @@ class JobSpec(SpecModel):
         return range(training.min_batch_size or training.batch_size, training.batch_size + 1, step)
 
     def share_of(self, ticket: int) -> float:
-        """Return the size of a mini-batch as a fraction of `batchSize`; always 1 without `minBatchSize`.
-
-        `ticket` is the mini-batch's index, which for a smaller mini-batch also encodes its size.
-        """
+        """Return the size of a mini-batch as a fraction of `batchSize`; always 1 without `minBatchSize`."""
         full = self.training.batch_size
         return BatchRange.of(ticket, full).size / full if self.training.min_batch_size else 1
 
@@ -232,11 +221,7 @@ class JobSpec(SpecModel):
 
     @property
     def central_optimizer(self) -> OptimizerSpec | None:
-        """The optimizer that the aggregator runs: `training.optimizer`, or with local steps the outer one.
-
-        With local steps, each worker runs `training.optimizer` itself for several steps per update. None
-        if the program defines the optimizer.
-        """
+        """The aggregator's optimizer, which with local steps is the outer one; None for the program's."""
         if self.aggregation.steps == 1:
             return self.training.optimizer
         return self.aggregation.outer_optimizer or _OUTER
@@ -250,10 +235,7 @@ class JobSpec(SpecModel):
 
     @property
     def watched(self) -> dict[str, str]:
-        """The names of the metrics that the program's evaluation must return, by the field that uses each.
-
-        Those manifest fields are `training.stopWhen` and `checkpoint.best`.
-        """
+        """The metrics that the evaluation must return for `stopWhen` and `checkpoint.best`, by field."""
         rules = {"training.stopWhen": self.training.stop_when, "checkpoint.best": self.checkpoint.best}
         return {field: rule.metric for field, rule in rules.items() if rule is not None}
 
@@ -392,7 +374,6 @@ class Metadata(SpecModel):
     """The Kubernetes object metadata that the job uses. Fields added by the API server are ignored."""
 
     name: JobName
-    """Name of the job: at most 45 lower-case letters, digits and dashes."""
     namespace: str | None = None
     """Namespace of the job on a cluster."""
     labels: dict[str, str] = {}
@@ -468,7 +449,6 @@ class NewJob(BackupSyncJob):
 
 
 def _without(given: Any, names: Collection[str]) -> Any:
-    """Return the dict `given` without the keys `names`; anything else is left for validation to reject."""
     if not isinstance(given, dict):
         return given
     return {name: value for name, value in given.items() if name not in names}

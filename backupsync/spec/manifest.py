@@ -54,16 +54,12 @@ class ManifestFile(NamedTuple):
 
     job: BackupSyncJob
     document: dict[str, Any]
-    """The BackupSyncJob as plain data, as it was written and with any overrides applied, but without
-    defaults."""
+    """The job as it was written, with any overrides but without defaults."""
     others: tuple[dict[str, Any], ...]
 
 
 def manifest_warnings(path: Path) -> list[str]:
-    """Return warnings about YAML values in a manifest file that `kubectl` and BackupSync read differently.
-
-    Raises ManifestError.
-    """
+    """Warn of YAML values that `kubectl` and BackupSync read differently. Raises ManifestError."""
     return kubectl_warnings(read_text(path, ManifestError))
 
 
@@ -115,11 +111,7 @@ def parse_manifest_file(
 
 
 def _only_job(documents: list[Any], source: str) -> Any:
-    """Return the only BackupSyncJob among several Kubernetes objects.
-
-    Raises ManifestError, which names the file as `source`, unless all documents are Kubernetes objects and
-    exactly one is a job.
-    """
+    """Return the only job among Kubernetes objects. Raises ManifestError for anything else."""
     invalid = [
         Problem(f"document {number}", "", "must be a Kubernetes object: a mapping with apiVersion and kind")
         for number, document in enumerate(documents, 1)
@@ -139,9 +131,5 @@ def _only_job(documents: list[Any], source: str) -> Any:
 
 
 def check_manifest(document: Any, source: str = "manifest") -> BackupSyncJob:
-    """Validate the plain data of an existing job, such as one read from the API server, and return the job.
-
-    The checks that apply only to new jobs are skipped. Raises ManifestError, which names the data as
-    `source`.
-    """
+    """Validate an existing job, without the checks that apply only to new ones. Raises ManifestError."""
     return check(document, source, BackupSyncJob, ManifestError)

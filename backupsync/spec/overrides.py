@@ -16,8 +16,7 @@ from backupsync.spec.yaml_loader import load_yaml
 
 _EXAMPLE: Final = "--set training.optimizer.lr=0.01"
 _PART: Final = re.compile(r"((?:\\.|[^.\[\]\\])+)((?:\[\d+\])*)(?:\.|$)")
-"""Matches one segment of a `--set` field path: a key, in which dots are escaped with a backslash, followed by
-list indices."""
+"""One segment of a field path: a key, whose dots are escaped with a backslash, and list indices."""
 _SHOWN_LENGTH: Final = 200
 """How many characters of an invalid value its error repeats, so that the cause stays in view."""
 _TOP: Final = ("apiVersion", "kind", "metadata", "spec")
@@ -32,8 +31,7 @@ class Override(NamedTuple):
     argument: str
     """The `FIELD=VALUE` text of the `--set` option, for messages and for repeating the command."""
     option: str = ""
-    """The shorthand option that the user wrote instead of `--set`, such as `--workers 6`; empty if it was
-    `--set`."""
+    """The shorthand that the user wrote instead of `--set`, such as `--workers 6`."""
 
     @classmethod
     def parse(cls, argument: str) -> Self:
@@ -63,17 +61,11 @@ class Override(NamedTuple):
 
     @classmethod
     def of(cls, field: str, value: Any) -> Self:
-        """Create the equivalent of `--set` for the dotted manifest path `field` and a parsed `value`.
-
-        Raises BackupSyncError if the path is malformed.
-        """
+        """Create the equivalent of `--set` for a parsed `value`. Raises BackupSyncError for a bad path."""
         return cls(cls.parse(f"{field}=null").path, value, f"{field}={value}")
 
     def put(self, document: dict[str, Any]) -> None:
-        """Write this `--set` value into the manifest `document`; null removes the field.
-
-        Raises BackupSyncError if the field's path does not fit the manifest.
-        """
+        """Write the value into `document`; null removes the field. Raises BackupSyncError for a bad path."""
         place: Any = document
         for index, key in enumerate(self.path):
             last = index == len(self.path) - 1
@@ -98,10 +90,7 @@ class Override(NamedTuple):
             place = None if last else place[key]
 
     def _path_error(self, index: int, place: Any) -> BackupSyncError:
-        """Return the error for a `--set` path whose segment `index` does not exist in the manifest.
-
-        `place` is the value that the segments before it lead to.
-        """
+        """Return the error for a path whose segment `index` does not exist in `place`."""
         parent_path = ".".join(map(str, self.path[:index]))
         description = repr(place)
         if isinstance(place, list | dict):
@@ -127,10 +116,7 @@ class Overrides(NamedTuple):
         return cls(tuple(Override.parse(argument) for argument in settings or ()), name)
 
     def applied(self, document: Any) -> Any:
-        """Return a copy of the parsed manifest `document` with `--set` and `--name` applied.
-
-        Anything but a mapping is returned unchanged, for validation to reject.
-        """
+        """Return a copy of the parsed manifest `document` with `--set` and `--name` applied."""
         if self == Overrides() or not isinstance(document, dict):
             return document
         document = copy.deepcopy(document)
@@ -141,10 +127,7 @@ class Overrides(NamedTuple):
         return document
 
     def _outer_defaults(self, document: dict[str, Any]) -> list[Override]:
-        """Return overrides that write out the default `outerOptimizer`, if `--set` changes a field of it.
-
-        Its other fields then keep their defaults.
-        """
+        """Write out the default `outerOptimizer` if `--set` changes a field, so that the others stay."""
         given = {setting.path[3:]: setting.value for setting in self.settings if setting.path[:3] == _OUTER}
         outer_optimizer: Any = document
         for key in _OUTER:

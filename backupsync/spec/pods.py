@@ -58,10 +58,7 @@ class WorkerSpec(RoleSpec):
 
 
 def resolve_process_count(processes: int | Literal["Auto"] | None, template: dict[str, Any] | None) -> int:
-    """Return the number of processes in a worker, given the manifest's `worker.processes` and pod template.
-
-    Auto means one for each GPU of the template, and at least one. None means one.
-    """
+    """Return a worker's processes. Auto means one for each GPU of the template, and at least one."""
     if processes == "Auto":
         return gpus_in(template) or 1
     return processes or 1
@@ -117,11 +114,7 @@ def value_at(value: Any, *keys: str) -> Any:
 
 
 def check_template(kind: str, given: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Return the pod or PVC template `given`; raise ValueError if it has more than `metadata` and `spec`.
-
-    Both must be mappings. The API server validates their contents. `kind` names the type of template in the
-    error message.
-    """
+    """Return a template, or raise ValueError unless it has only the mappings `metadata` and `spec`."""
     if stray := sorted(str(key) for key in (given or {}).keys() - {"metadata", "spec"}):
         raise ValueError(f"a {kind} template may only contain metadata and spec, not {', '.join(stray)}")
     for part, inside in (given or {}).items():

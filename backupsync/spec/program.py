@@ -14,8 +14,7 @@ _REQUIREMENT = re.compile(
     rf"[A-Za-z0-9][\w.-]*(\[[\w, .-]+\])? *({_VERSION}( *, *{_VERSION})*|@ *[^\s;]+)?( *;.+)?"
     r"|(\.{0,2}/|[a-z][a-z+]*://)\S+"
 )
-"""Matches a pip requirement: a name with optional extras, versions or URL, and markers; or a path or URL
-alone."""
+"""A pip requirement: a name with optional extras, versions or URL, and markers; or a path or URL alone."""
 _OBJECT_NAME = r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?([.][a-z0-9]([-a-z0-9]*[a-z0-9])?)*$"
 """The name of a Kubernetes object, which is a DNS subdomain (RFC 1123)."""
 

@@ -31,10 +31,7 @@ class FixedSettings(Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, spec: JobSpec, checkpoint_from: str | None = None) -> Self:
-        """Return those settings of `spec` that must not change when the job resumes.
-
-        The caller supplies `checkpoint_from`, because a backend replaces that field with a path of its own.
-        """
+        """The caller supplies `checkpoint_from`, because a backend replaces that field with its own path."""
         training = spec.training
         return cls(
             seed=training.seed,
@@ -59,10 +56,7 @@ def describe_source(spec: JobSpec) -> str:
 
 
 def check_same_kind(name: str, spec: JobSpec, before: JobSpec) -> None:
-    """Raise BackupSyncError if a resume turns `program.ddp` on or off.
-
-    In DDP mode the script writes its own checkpoints, which a job of the other kind could not read.
-    """
+    """Raise BackupSyncError if a resume turns `program.ddp` on or off, as the checkpoints differ."""
     if spec.is_ddp != before.is_ddp:
         raise BackupSyncError(
             f"spec.program.ddp = {str(spec.is_ddp).lower()}: job {name} was started "
@@ -74,11 +68,7 @@ def check_same_kind(name: str, spec: JobSpec, before: JobSpec) -> None:
 def check_fixed_settings(
     name: str, spec: JobSpec, before: FixedSettings, best: Best | None, start_over: str = WITH_REPLACE
 ) -> None:
-    """Raise BackupSyncError if `spec` changes a setting that job `name` must keep when it resumes.
-
-    `before` has the earlier values, and `best` is the job's best evaluation so far, if any, whose metric must
-    also stay. `start_over` is the advice on how to start from the beginning instead.
-    """
+    """Raise BackupSyncError if `spec` changes a setting of `before`, or the metric of `best`."""
     _check_seed(name, spec, before, start_over)
     _check_local_steps(name, spec, before)
     _check_grouping(name, spec, before)
@@ -88,10 +78,7 @@ def check_fixed_settings(
 
 
 def _check_seed(name: str, spec: JobSpec, before: FixedSettings, start_over: str) -> None:
-    """Raise BackupSyncError if a resumed job has another seed.
-
-    That would reshuffle the data, repeating some examples of this epoch and skipping others.
-    """
+    """Refuse another seed, which would repeat some examples of this epoch and skip others."""
     seed = spec.training.seed
     if seed != before.seed:
         raise BackupSyncError(
@@ -101,10 +88,7 @@ def _check_seed(name: str, spec: JobSpec, before: FixedSettings, start_over: str
 
 
 def _check_local_steps(name: str, spec: JobSpec, before: FixedSettings) -> None:
-    """Raise BackupSyncError if a resumed job has another value of `localSteps`.
-
-    The position in the data and the learning rate schedule are counted in units that depend on it.
-    """
+    """Refuse other `localSteps`, in whose units the position in the data and the schedule are counted."""
     steps = spec.aggregation.steps
     if steps != before.local_steps:
         raise BackupSyncError(
@@ -115,10 +99,7 @@ def _check_local_steps(name: str, spec: JobSpec, before: FixedSettings) -> None:
 
 
 def _check_grouping(name: str, spec: JobSpec, before: FixedSettings) -> None:
-    """Raise BackupSyncError if a resumed job turns `groupByLength` on or off.
-
-    That would repeat some examples of this epoch and skip others.
-    """
+    """Refuse a change of `groupByLength`, which would repeat some examples and skip others."""
     is_grouped = bool(spec.training.loader.group_by_length)
     if is_grouped != before.group_by_length:
         raise BackupSyncError(
@@ -129,10 +110,7 @@ def _check_grouping(name: str, spec: JobSpec, before: FixedSettings) -> None:
 
 
 def _check_best(name: str, spec: JobSpec, best: Best | None) -> None:
-    """Raise BackupSyncError if a resumed job changes the metric or direction of `checkpoint.best`.
-
-    That would overwrite the best model so far, whose evaluation is `best`.
-    """
+    """Refuse another metric or direction, which would overwrite the best model so far."""
     wanted = spec.checkpoint.best
     if wanted and best and (wanted.metric, wanted.direction) != (best.metric, best.direction):
         raise BackupSyncError(
@@ -143,7 +121,7 @@ def _check_best(name: str, spec: JobSpec, best: Best | None) -> None:
 
 
 def _check_initial_weights(name: str, spec: JobSpec, before: FixedSettings, start_over: str) -> None:
-    """Raise BackupSyncError if a resumed job names other weights in `initFrom`, which would be ignored."""
+    """Refuse other weights in `initFrom`, which would be ignored."""
     weights = spec.training.init_from
     if weights is not None and before.init_from not in (weights, str(Path(weights).expanduser().absolute())):
         raise BackupSyncError(
@@ -153,7 +131,7 @@ def _check_initial_weights(name: str, spec: JobSpec, before: FixedSettings, star
 
 
 def _check_source(name: str, spec: JobSpec, before: FixedSettings, start_over: str) -> None:
-    """Raise BackupSyncError if a resumed job names another `checkpoint.from`, which would be ignored."""
+    """Refuse another `checkpoint.from`, which would be ignored."""
     source = describe_source(spec)
     if source and before.checkpoint_from not in (None, source):
         raise BackupSyncError(

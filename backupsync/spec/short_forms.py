@@ -8,21 +8,13 @@ from backupsync.spec.job import AUTO_SHARDS_LABEL, BackupSyncJob, JobSpec
 
 
 def auto_shard_count(spec: JobSpec) -> int:
-    """Return the number of shards that `aggregation.shards: Auto` stands for when a cluster job starts.
-
-    Shards are processes that each hold a part of the parameters. There is one per worker, backups included,
-    up to `MAX_SHARDS`. 1 means none, as when the job's other settings rule them out.
-    """
+    """Return the shards for Auto: one per worker, up to `MAX_SHARDS`, or 1 if the job cannot have any."""
     count = min(spec.aggregation.total, MAX_SHARDS)
     return count if features.accepts(spec, {features.SHARDS.path: count}) else 1
 
 
 def with_shards(job: BackupSyncJob, count: int) -> BackupSyncJob:
-    """Return the job with `count` parameter server shards in the place of `shards: Auto`; 1 means none.
-
-    Each gets a mirror (a standby copy) unless the job has turned mirrors off. A label tells the aggregator
-    that the user did not choose the number.
-    """
+    """Put `count` shards in the place of Auto, with mirrors unless they are off, and label the job so."""
     if count <= 1:
         return _with_fields(job, "aggregation", shards=None, mirror_shards=None)
     has_mirrors = job.spec.aggregation.mirror_shards is not False

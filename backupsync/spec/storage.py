@@ -21,8 +21,7 @@ JobName = Annotated[
     str, StringConstraints(pattern=r"^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", min_length=1, max_length=45)
 ]
 SIZE_PATTERN: Final = "^(0*[1-9][0-9]*([.][0-9]+)?|0*[.]0*[1-9][0-9]*)([KMGTPE]i|[kMGTPE])$"
-"""Matches a valid `checkpoint.storage`: a positive quantity with a unit, such as 10Gi. Kubernetes would read
-10 as ten bytes, and 10m as a hundredth of one."""
+"""A positive quantity with a unit. Kubernetes would read 10 as ten bytes, and 10m as a hundredth of one."""
 DEFAULT_EVERY_ITERATIONS: Final = 100
 """The interval of a job that has neither field, not even by default, as in a stored trace or status."""
 

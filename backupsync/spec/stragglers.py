@@ -12,8 +12,7 @@ from pydantic import Field, model_validator
 from backupsync.spec.validation import SpecModel
 
 FULL_BATCH_SHARE: Final = 4
-"""One in this many mini-batches is computed to the end even if it is late. Those give step times that are not
-cut short for slow workers."""
+"""One in this many mini-batches is finished even if late, so that slow workers' times are not cut short."""
 
 
 class StragglerMode(StrEnum):

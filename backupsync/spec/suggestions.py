@@ -13,8 +13,7 @@ from backupsync.spec.features import Changes, Spec, is_on, value_of
 from backupsync.spec.pods import resolve_process_count
 
 MORE_SHARDS: Final = "raise spec.aggregation.shards (a number needs mirrorShards: true for mirrors)"
-"""The advice for an aggregator or shards that lack memory. It mentions `mirrorShards`, because replacing
-`shards: Auto` by a number would turn mirrors off."""
+"""It mentions `mirrorShards`, because replacing `shards: Auto` by a number would turn mirrors off."""
 _ADAPTIVE_WAIT: Final = {features.ADAPTIVE_WAIT.path: True}
 _REDISTRIBUTE: Final = {features.REDISTRIBUTE.path: features.REDISTRIBUTE.operand}
 
@@ -46,10 +45,7 @@ def as_yaml(value: object) -> str:
 
 
 def auto_shards(spec: Spec) -> dict[str, Any]:
-    """Return the manifest changes that recommend `shards: Auto` to a job that got no shards by default.
-
-    They are empty if the job cannot use shards or has set the field; it declines them with `shards: 1`.
-    """
+    """Recommend `shards: Auto`, unless the job has set the field. It declines with `shards: 1`."""
     workers = value_of(spec, "aggregation.workers") or 1
     backups = value_of(spec, features.BACKUP_WORKERS.path) or 0
     if value_of(spec, features.SHARDS.path) is not None or workers + backups == 1 or not allows_shards(spec):
@@ -61,20 +57,13 @@ def auto_shards(spec: Spec) -> dict[str, Any]:
 
 
 def needs_mirrors(spec: Spec) -> bool:
-    """Return whether advice to add shards must also recommend `mirrorShards`, a second copy of each.
-
-    Without mirrors, a lost node costs iterations. It is False for a job that already has shards and has
-    turned its mirrors off.
-    """
+    """Whether advice to add shards must also recommend mirrors, which the job has not turned off."""
     has_declined = is_on(spec, features.SHARDS_OR_AUTO) and value_of(spec, features.MIRRORS.path) is False
     return not has_declined
 
 
 def adaptive_wait(spec: Spec) -> dict[str, Any]:
-    """Return the manifest change that turns on `adaptiveWait` as a speedup.
-
-    It is empty if the job cannot use it or has set the field; it declines the advice by setting it to false.
-    """
+    """Recommend `adaptiveWait` as a speedup, unless the job has set the field, even to false."""
     if value_of(spec, features.ADAPTIVE_WAIT.path) is not None:
         return {}
     return if_accepted(spec, _ADAPTIVE_WAIT)
@@ -86,11 +75,9 @@ def allows_adaptive_wait(spec: Spec) -> bool:
 
 
 def adaptive_wait_for_balancing(spec: Spec, backups: int) -> dict[str, Any]:
-    """Return the change that turns on `adaptiveWait` for a job whose slower workers get smaller batches.
+    """Recommend `adaptiveWait` for balanced batches with backup workers, even if the field is false.
 
-    Such workers finish together, so the job would otherwise drop the gradients of fast workers too. It
-    applies even if the field is false. It is empty if `backups`, the number of backup workers, is 0, or if
-    the field is on or not allowed.
+    The workers finish together, so the job would otherwise drop the gradients of fast workers too.
     """
     if not backups or is_on(spec, features.ADAPTIVE_WAIT):
         return {}
@@ -98,12 +85,7 @@ def adaptive_wait_for_balancing(spec: Spec, backups: int) -> dict[str, Any]:
 
 
 def balancing(spec: Spec, min_batch_size: int, backups: int) -> dict[str, Any]:
-    """Return the manifest changes that give slower workers smaller batches, down to `min_batch_size`.
-
-    That size must be a multiple of `micro_batches(spec)`. If `backups`, the number of backup workers, is not
-    0, they also turn on `adaptiveWait` where it is allowed. The result is empty if the job already has
-    `minBatchSize`, or cannot use it.
-    """
+    """Recommend `min_batch_size`, which must be a multiple of `micro_batches(spec)`."""
     if is_on(spec, features.MIN_BATCH_SIZE):
         return {}
     changes = {features.MIN_BATCH_SIZE.path: min_batch_size} | adaptive_wait_for_balancing(spec, backups)
@@ -111,11 +93,7 @@ def balancing(spec: Spec, min_batch_size: int, backups: int) -> dict[str, Any]:
 
 
 def grouping_by_length(spec: Spec) -> dict[str, Any]:
-    """Return the manifest changes that turn on `groupByLength`, for a job whose batches are uneven.
-
-    They also remove `droppedBatches: Discard`, which it excludes. The result is empty if the job already
-    groups by length, or cannot.
-    """
+    """Recommend `groupByLength`, and remove `droppedBatches: Discard`, which it excludes."""
     if is_on(spec, features.GROUP_BY_LENGTH):
         return {}
     requeuing = {features.DISCARD.path: None} if is_on(spec, features.DISCARD) else {}
@@ -129,10 +107,7 @@ def micro_batches(spec: Spec) -> int:
 
 
 def process_per_gpu(spec: Spec) -> dict[str, Any]:
-    """Return the manifest changes that give each GPU of a worker its own process.
-
-    They also round the batch sizes if needed, so that the processes can share a mini-batch evenly.
-    """
+    """Recommend a process for each GPU, with batch sizes that the processes can share evenly."""
     changes: dict[str, Any] = {features.SEVERAL_PROCESSES.path: "Auto"}
     if is_on(spec, features.DDP):
         return if_accepted(spec, changes)  # the script chooses its device and its batch size
@@ -163,10 +138,7 @@ def int8_compression(spec: Spec) -> dict[str, Any]:
 
 
 def full_updates(spec: Spec) -> dict[str, Any]:
-    """Return the change of `belowQuorum.policy` that keeps updates at full size while workers are missing.
-
-    That is Redistribute (live workers compute the missing mini-batches) if the job allows it, and else Wait.
-    """
+    """Recommend the `belowQuorum.policy` that keeps updates full: Redistribute if allowed, or else Wait."""
     return if_accepted(spec, _REDISTRIBUTE) or {features.REDISTRIBUTE.path: BelowQuorum.WAIT.value}
 
 

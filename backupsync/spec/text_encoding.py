@@ -33,10 +33,7 @@ _GROUPED: Final = re.compile(r"[-+]?\d{1,3}([,.' ])\d{3}(\1\d{3})+|[-+]?\d{1,3}(
 
 
 def decode(data: bytes) -> str:
-    """Decode a text file's bytes as UTF-8 or UTF-16, and convert its line endings to Unix ones.
-
-    Raises ValueError with the cause and a remedy.
-    """
+    """Decode UTF-8 or UTF-16, with Unix line endings. Raises ValueError with the cause and a remedy."""
     if kind := next((kind for begin, kind in _NO_TEXT.items() if data.startswith(begin)), None):
         raise ValueError(f"is {kind}")
     if data.startswith(_UTF32_MARKS):
@@ -68,10 +65,7 @@ def _undecodable(data: bytes, error: UnicodeDecodeError) -> str:
 
 
 def describe_lookalike(text: str) -> str:
-    """Describe a character in `text` that only looks like an ASCII space, quote or dash, and its fix.
-
-    Return "" if there is none.
-    """
+    """Describe a character in `text` that only looks like an ASCII space, quote or dash, and its fix."""
     unseen = "".join(_UNSEEN.findall(text))
     for kind, wanted in ((unseen, "a plain space, or delete it"), (_QUOTES, "\" or '"), (_DASHES, "-")):
         lookalike = next((character for character in text if character in kind), None)
@@ -87,18 +81,12 @@ def has_invisible(text: str) -> bool:
 
 
 def without_invisible(line: str) -> set[str]:
-    """Return two variants of `line`: with its invisible characters replaced by spaces, and removed.
-
-    The set is empty if it has none.
-    """
+    """Return two variants of `line`: with its invisible characters replaced by spaces, and removed."""
     return {_UNSEEN.sub(" ", line), _UNSEEN.sub("", line)} - {line}
 
 
 def hides_syntax(text: str, *, begins_line: bool) -> bool:
-    """Whether unquoted YAML text has a look-alike space that hides a key, a list item or a comment.
-
-    Keys and list items are checked only with `begins_line`, which says that the text is first on its line.
-    """
+    """Whether unquoted YAML text has a look-alike space that hides a key, a list item or a comment."""
     return bool(_BEFORE_COMMENT.search(text) or (begins_line and _AS_SYNTAX.match(text)))
 
 

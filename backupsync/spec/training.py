@@ -66,10 +66,7 @@ class OptimizerSpec(SpecModel):
 
 
 def steps_elementwise(spec: OptimizerSpec) -> bool:
-    """Whether every parameter group's optimizer updates each element independently, as Adam and SGD do.
-
-    A tensor can then be stepped in separate slices.
-    """
+    """Whether every group's optimizer updates each element alone, so that slices can be stepped apart."""
     return {spec.name, *(group.name or spec.name for group in spec.groups)} <= ELEMENTWISE
 
 

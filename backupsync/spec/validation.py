@@ -50,8 +50,7 @@ class SpecModel(BaseModel):
         allow_inf_nan=False,
     )
     unit_hints: ClassVar[Mapping[str, str]] = {}
-    """Maps a wrong field name that implies another unit, such as `everyMinutes`, to the hint in its error.
-    Merely suggesting the most similar name would mislead."""
+    """The hint for a wrong name that implies another unit, such as `everyMinutes`."""
 
     @classmethod
     def optional_sections(cls, document: Any) -> tuple[str, ...]:  # noqa: ARG003
@@ -73,7 +72,6 @@ class SpecModel(BaseModel):
 
 @cache
 def _integer_fields(model: type[BaseModel]) -> frozenset[str]:
-    """Return the names and aliases of the integer fields."""
     fields = [
         (name, field) for name, field in model.model_fields.items() if int in _union_members(field.annotation)
     ]
@@ -97,10 +95,7 @@ def number_or_auto(maximum: int) -> WithJsonSchema:
 
 
 class BrokenRules(ValueError):  # noqa: N818
-    """The errors of a validator that checks several rules.
-
-    Pydantic shows only the first as the message; `errors` has all of them.
-    """
+    """The `errors` of a validator that checks several rules. Pydantic shows only the first."""
 
     def __init__(self, errors: list[str]) -> None:
         super().__init__(errors[0])
@@ -116,10 +111,8 @@ def broken_rules(
 ) -> Iterator[tuple[Location, str]]:
     """Yield (location, message) for each model validator that fails on an invalid document.
 
-    Pydantic runs these validators only once every field is valid, so users would find errors one run at a
-    time. Here the model is built without its invalid fields, and validators that read one of them are
-    skipped. If `document` is a section of a larger one, `at` is its path there, with which each location
-    starts.
+    Pydantic runs these only once every field is valid, so users would find errors one run at a time. Here the
+    model is built without its invalid fields, and validators that read one of them are skipped.
     """
     values: dict[str, Any] = {}
     for name, field in model.model_fields.items():
@@ -259,10 +252,7 @@ def _without(document: dict[str, Any], places: set[Location], model: type[M]) ->
 
 
 def _non_json(value: Any, at: Location) -> Iterator[Problem]:
-    """Report values that YAML allows and JSON does not, because workers receive the manifest as JSON.
-
-    `at` is the path of `value` in the manifest. Lists and mappings are searched recursively.
-    """
+    """Report values that YAML allows and JSON does not, because workers receive the manifest as JSON."""
     if isinstance(value, dict | list) and len(at) >= MAX_LEVELS:  # `--set` can add levels to a manifest
         yield Problem(shorten(_path(at), _SHOWN_LENGTH), "", TOO_DEEP)
     elif isinstance(value, dict):
@@ -370,10 +360,7 @@ def _paths_of(name: str, model: type[BaseModel]) -> Iterator[Location]:
 
 
 def _sections_in(annotation: Any) -> list[type[BaseModel]]:
-    """Return the model class of a field with this type annotation, as a list of at most one.
-
-    It is empty if the model is inside a list, or in a union of several models.
-    """
+    """Return the model of a field, unless it is inside a list or a union of several."""
     return [model for model in _models_in(annotation) if annotation in (model, model | None)]
 
 

@@ -7,8 +7,7 @@ from backupsync.spec.program import ProgramSpec
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 
 BREAK_EVEN_WORKERS: Final = 2
-"""The fewest workers with which the straggler rule BreakEven can act, as it needs one other worker to compare
-a slow one with."""
+"""The rule BreakEven needs one other worker to compare a slow one with."""
 
 ThresholdCause = Literal["rule", "tuned", "ddp", "async"]
 
@@ -33,10 +32,7 @@ _WORDING: Final[dict[ThresholdCause, _Wording]] = {
 
 
 def too_few_for_threshold(cause: ThresholdCause) -> str:
-    """Return the %-format of the error for a job with too few workers for the straggler rule Threshold.
-
-    Its arguments are `stragglers.mode`, `minimumPeers`, the workers needed, and the workers that the job has.
-    """
+    """Return the error's %-format, for the mode, `minimumPeers`, and the needed and actual workers."""
     wording = _WORDING[cause]
     return (
         f"stragglers.mode %s can never act: the rule Threshold applies because {wording.because}, and "
@@ -49,11 +45,7 @@ def too_few_for_threshold(cause: ThresholdCause) -> str:
 def threshold_cause(
     stragglers: StragglerSpec, program: ProgramSpec, aggregation: AggregationSpec
 ) -> ThresholdCause | None:
-    """Return why a job's slow workers are judged by the rule Threshold, or None if BreakEven applies.
-
-    Threshold compares a worker's step time with its peers'. BreakEven weighs the time lost to it against the
-    cost of replacing it.
-    """
+    """Return why a job's slow workers are judged by the rule Threshold, or None if BreakEven applies."""
     if aggregation.mode is Mode.ASYNC:  # no worker waits for another, so there is no loss to measure
         return "async"
     if stragglers.rule is not None:

@@ -61,7 +61,6 @@ class TabLoader(yaml.SafeLoader):
         return super().scan_block_scalar_indicators(start_mark)
 
     def _blanks(self, begin: int) -> int:
-        """Return the relative offset at which the blanks that start at `begin` end."""
         while self.peek(begin) in _BLANK:
             begin += 1
         return begin
@@ -77,10 +76,7 @@ def ambiguous_texts(root: yaml.Node) -> Iterator[str]:
 
 
 def find_mistake(node: yaml.Node) -> str:
-    """Describe a likely typo in a scalar or a mapping; return "" if there is none.
-
-    It finds look-alike and invisible characters, decimal commas and duplicate keys, but not in nested nodes.
-    """
+    """Describe a likely typo in a scalar or a mapping; return "" if there is none."""
     if isinstance(node, yaml.ScalarNode):
         return _mistyped(node)
     if isinstance(node, yaml.MappingNode):
@@ -118,10 +114,7 @@ def _describe_character(node: yaml.ScalarNode, lookalike: str) -> str:
 
 
 def _decimal_comma(node: yaml.MappingNode) -> str:
-    """Describe a decimal comma in a mapping such as `{lr: 0,05}`; return "" if there is none.
-
-    YAML ends the value at the comma, and reads `05` as another key.
-    """
+    """Describe a decimal comma in a mapping such as `{lr: 0,05}`; return "" if there is none."""
     for (name, value), (rest, nothing) in pairwise(node.value):
         if not all(isinstance(part, yaml.ScalarNode) for part in (name, value, rest, nothing)):
             continue
@@ -181,10 +174,7 @@ _Loader.add_implicit_resolver(
 
 
 def load_yaml(text: str, source: str) -> Any:
-    """Return the single document in `text` as plain data, or None if it is empty. Raises YamlProblem.
-
-    `source` is the name, such as a file's path, by which syntax errors refer to the text.
-    """
+    """Return the single document in `text` as plain data, or None if it is empty. Raises YamlProblem."""
     with _reading(text, source) as loader:
         node = loader.get_single_node()
         if node is None:
@@ -288,7 +278,6 @@ def _refuse_mistakes(root: yaml.Node) -> None:
 
 
 def _nodes(root: yaml.Node) -> Iterator[yaml.Node]:
-    """Yield a node and all nodes within it, in the order of the text."""
     yield root
     if not isinstance(root, yaml.ScalarNode):
         for item in root.value:

@@ -73,10 +73,7 @@ class TraceReader(Iterator[Line]):
         return next(self._lines)
 
     def twice(self) -> tuple[Iterator[Line], list[int]]:
-        """Return an iterator over the trace's lines, and the iterations at which aggregators resumed.
-
-        The file is scanned once for the resumes, and then read again. Raises TraceError.
-        """
+        """Return the lines, and the resumes' iterations from an earlier scan. Raises TraceError."""
         next(self._blocks(), None)  # refuses a file that is no trace before all of it is scanned
         try:
             with ExitStack() as on_error:
@@ -89,10 +86,7 @@ class TraceReader(Iterator[Line]):
         return chain.from_iterable(self._blocks(file)), resumed
 
     def _blocks(self, file: IO[bytes] | None = None) -> Iterator[list[Line]]:
-        """Yield the trace's parsed lines in blocks, which is several times faster than one by one.
-
-        `file` is the trace file if it is already open; it is closed at the end. Raises TraceError.
-        """
+        """Yield the lines in blocks, which is several times faster, and close `file`. Raises TraceError."""
         try:
             with file or self._path.open("rb") as opened:
                 number = 1
@@ -159,7 +153,6 @@ def decode(raw: bytes) -> Line:
 
 
 def _decoded(block: bytes, path: Path, number: int) -> list[Line]:
-    """Parse a block of the trace file `path` that starts at line `number`. Raises TraceError."""
     if b'"header"' not in block:
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             lines = _decoder.decode_lines(block)

@@ -10,10 +10,7 @@ from backupsync.upload import archive
 
 
 def main(arguments: list[str]) -> None:
-    """Run the subcommand in `arguments`, which waits for, receives, unpacks or fetches a project's archive.
-
-    Raises BackupSyncError or OSError.
-    """
+    """Run a subcommand for a project's archive. Raises BackupSyncError or OSError."""
     match arguments:
         case ["wait", file]:
             archive.wait_for(Path(file))

@@ -32,10 +32,7 @@ def project_token(key: bytes) -> str:
 
 
 def receive(stream: IO[bytes], file: Path, sha256: str, size: int) -> None:
-    """Read a project's archive of `size` bytes from `stream`, and store it as `file`.
-
-    The file appears only if its SHA-256 is `sha256`. Raises BackupSyncError if it is not.
-    """
+    """Store an archive of `size` bytes as `file`, or raise BackupSyncError if its SHA-256 differs."""
     file.parent.mkdir(exist_ok=True)
     for earlier in set(file.parent.iterdir()) - {file}:  # of earlier jobs and interrupted uploads
         earlier.unlink(missing_ok=True)
@@ -52,10 +49,7 @@ def receive(stream: IO[bytes], file: Path, sha256: str, size: int) -> None:
 
 
 def wait_for(file: Path, idle_seconds: float = IDLE_SECONDS) -> None:
-    """Wait until an upload in another process has stored `file` completely.
-
-    Raises BackupSyncError if no data arrives for `idle_seconds`.
-    """
+    """Wait for another process to store `file`. Raises BackupSyncError if no data arrives for too long."""
     received_bytes = 0
     grown_at = time.monotonic()
     while not exists(file):
@@ -70,11 +64,9 @@ def wait_for(file: Path, idle_seconds: float = IDLE_SECONDS) -> None:
 
 
 def fetch(address: str, key: bytes, sha256: str, directory: Path) -> None:
-    """Download the uploaded project from the aggregator at `address` (HOST:PORT) into `directory`.
+    """Download and unpack the project from the aggregator at HOST:PORT, retrying until it answers.
 
-    `key` is the job's secret, which authorizes the request. This retries until the aggregator answers, and
-    only the job's `pendingDeadlineSeconds` limits that wait. Raises BackupSyncError if the aggregator does
-    not have the project, or its archive does not match `sha256` or cannot be unpacked safely.
+    Raises BackupSyncError if it does not have the project, or the archive is wrong or unsafe.
     """
     reported = ""
     while True:
@@ -90,11 +82,7 @@ def fetch(address: str, key: bytes, sha256: str, directory: Path) -> None:
 
 
 def _download(address: str, key: bytes, file: IO[bytes]) -> str:
-    """Download the project's archive from the aggregator at `address` into `file`, using the job's secret.
-
-    Return an empty string on success, or else the problem, after which the caller should try again. Raises
-    BackupSyncError if the aggregator does not have the project.
-    """
+    """Download the archive, and return any problem that is worth a retry. Raises BackupSyncError."""
     with closing(HTTPConnection(address, timeout=30)) as connection:
         try:
             connection.request("GET", ROUTE, headers={"Authorization": f"Bearer {project_token(key)}"})
@@ -115,11 +103,7 @@ def _download(address: str, key: bytes, file: IO[bytes]) -> str:
 
 
 def unpack(file: IO[bytes], sha256: str, directory: Path) -> None:
-    """Check the SHA-256 of a project's archive, and unpack it into `directory`.
-
-    Raises BackupSyncError if the hash differs, or if an entry is not a plain file or directory inside the
-    project.
-    """
+    """Unpack an archive. Raises BackupSyncError for another hash, or an entry that is not safe."""
     _verify(file, sha256)
     with tarfile.open(fileobj=file, mode="r:gz") as archive:
         for member in archive:

@@ -21,22 +21,15 @@ from typing import IO, Final
 from backupsync.file_status import exists, is_dir, is_file, is_symlink
 
 COPY_LOG: Final = "uploaded.log"
-"""The name of the log of the project files that were copied into the script's working directory. Each line is
-JSON with a file's path, size and modification time in nanoseconds."""
+"""The log of the copies, with a file's path, size and modification time in each line of JSON."""
 _VERSION: Final = "uploaded.version"
-"""The name of the marker file that identifies the uploaded project that was last copied completely into the
-working directory."""
+"""The file that identifies the upload that was last copied completely."""
 _AGE_SECONDS: Final = 2
-"""How far the modification time of a copied project file is set back. A later write then changes that time,
-even on a file system with coarse timestamps."""
+"""A copy's time is set back by this, so that a later write shows even with coarse timestamps."""
 
 
 def copy_project(project: Path, records: Path, upload: str) -> None:
-    """Copy an uploaded project into the script's working directory, but not over files that the job wrote.
-
-    `records` is the directory for the log of the copies, and its parent is the working directory. `upload`
-    identifies the upload, which is copied only once. Raises OSError.
-    """
+    """Copy each `upload` once into the parent of `records`, which holds the log. Raises OSError."""
     import fcntl  # noqa: PLC0415  the client imports this module on Windows too
 
     version = upload + _config_map_digest(project)
@@ -54,10 +47,7 @@ def copy_project(project: Path, records: Path, upload: str) -> None:
 
 
 def written_files(records: Path) -> list[str]:
-    """Return the files that the job has added or changed in its working copy of the uploaded project.
-
-    The paths are relative to the working directory, which is the parent of `records`. Raises OSError.
-    """
+    """Return the relative paths that the job has added or changed in its working copy. Raises OSError."""
     with (records / COPY_LOG).open(encoding="ascii", errors="replace") as log:
         unchanged = _unchanged_copies(records.parent, log)
     paths = (Path(folder, name) for folder, _, files in os.walk(records.parent) for name in files)
@@ -131,10 +121,7 @@ def _unchanged_copies(directory: Path, log: IO[str]) -> set[str]:
 
 
 def _walk(directory: Path, prefix: str = "") -> Iterator[tuple[str, Path]]:
-    """Yield the relative and the full path of each file and directory below `directory`, parents first.
-
-    It does not enter other mounted volumes.
-    """
+    """Yield the relative and the full path of each entry, parents first, without entering other volumes."""
     is_config_map = _is_config_map(directory)
     for entry in sorted(directory.iterdir()):
         if not (is_config_map and entry.name.startswith("..")):
@@ -148,10 +135,7 @@ def _is_config_map(directory: Path) -> bool:
 
 
 def _config_map_digest(project: Path) -> str:
-    """Return a hash of the files in `project` if it is a mounted ConfigMap, or else an empty string.
-
-    A ConfigMap can be edited during a job, and the hash shows that.
-    """
+    """Return a hash of `project` if it is a ConfigMap, which can be edited during a job; else ""."""
     if not _is_config_map(project):
         return ""
     files = [(name, file.read_bytes()) for name, file in _walk(project) if is_file(file)]
