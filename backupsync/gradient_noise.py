@@ -69,7 +69,7 @@ def rate_factor(gradients: int, reference: int, noise_scale: float, optimizer: s
     """Return the factor for a learning rate that was tuned for `reference` gradients."""
     if "SGD" in optimizer:
         return adascale_gain(gradients, reference, noise_scale)
-    # Nearly all others, such as Adam, Lion and Lamb, divide by the gradient's magnitude.
+    # Nearly all other optimizers, such as Adam, Lion and Lamb, divide by the gradient's magnitude.
     return math.sqrt(gradients / reference)
 
 

@@ -64,6 +64,7 @@ class Stage(Enum):
     STARTING = auto()
     """The replacement pod has a node, and pulls its image or runs its init containers."""
     LOADING = auto()
+    """The pod is running, and prepares to take over, for example by loading the program."""
     READY = auto()
     BROKEN = auto()
     """The replacement pod has failed, and will never take over from the old one."""

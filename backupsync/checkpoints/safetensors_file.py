@@ -73,6 +73,7 @@ def read_header(path: Path) -> tuple[dict[str, Tensor], int]:
 
 
 def _metadata(path: Path) -> dict[str, Any]:
+    """Return a file's metadata, which is empty unless it is a readable safetensors file."""
     with suppress(OSError, ValueError, AttributeError, TypeError), path.open("rb") as file:
         length = int.from_bytes(file.read(8), "little")
         if length <= _LARGEST_HEADER:

@@ -54,6 +54,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _with_option_name(message: str) -> str:
+    """Turn an error about an argument of `enable`, such as `backup_workers = 9`, into one about an option."""
     return re.sub(r"^(\w+) =", lambda name: "--" + name[1].replace("_", "-"), message)
 
 

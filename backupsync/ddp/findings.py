@@ -20,7 +20,7 @@ from backupsync.wire.ddp_messages import Done, Wait
 _MIN_ITERATIONS: Final = 5
 """The iterations that must show a problem before it is reported, so that a single event causes no warning."""
 _MIN_ITERATIONS_IF_AMBIGUOUS: Final = 3 * _MIN_ITERATIONS
-"""The same for costly batches or an unknown cause. Ruling out a slow machine takes up to eleven."""
+"""Costly batches or an unknown cause need more, as ruling out a slow machine takes up to eleven of them."""
 _MIN_WAIT_SECONDS: Final = 0.02
 """The seconds below which the wait of the other ranks for a late one is not worth a warning."""
 _MIN_SHARE: Final = 0.05
@@ -34,7 +34,7 @@ _EXPLAINED_SHARE: Final = 0.5
 _BIAS_FACTOR: Final = 1.3
 """The least ratio of skipped to computed costs that is a bias. Less may be an error of the estimate."""
 _BIAS_STANDARD_ERRORS: Final = 4
-"""The bar is high because the test is repeated in every iteration with a skip."""
+"""How significant a bias must be. It is high because the test is repeated in every iteration with a skip."""
 _UNEQUAL: Final = Remark(
     reasons.SKIPPING_UNSAFE,
     "no more backward passes are skipped, because the ranks had different numbers of them in one iteration",

@@ -36,7 +36,7 @@ _HANG_ITERATIONS: Final = 10
 _STANDSTILL_SECONDS: Final = IDLE_SECONDS + 3
 """When a job without progress is examined. By then, every rank that can answer has said where it is."""
 _UNHEARD_SECONDS: Final = _STANDSTILL_SECONDS - 1
-"""When a rank counts as unresponsive: one heartbeat earlier, so that it does at the first examination."""
+"""A rank counts as unresponsive one heartbeat before the job is examined, so that a freeze shows at once."""
 _LONGEST_GAP_SECONDS: Final = 2.0
 """Heartbeats come every second, so a longer gap may be a pause of the aggregator itself."""
 _MAX_RANKS: Final = 16
@@ -280,7 +280,7 @@ class HangDetector:
 
     def _find_missing(self, positions: Positions, waiting: Positions) -> Verdict:
         """Return the ranks that the `waiting` ranks wait for, with the cause."""
-        # These come first, as a silent rank may only have lost its connection to the aggregator.
+        # Late ranks come first, as a silent one may only have lost its connection to the aggregator.
         if late := find_late_ranks(positions, waiting):
             return late
         absent = [rank for rank in range(len(self._ranks)) if rank not in positions]

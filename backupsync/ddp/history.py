@@ -39,7 +39,7 @@ _ON_TIME_IF_SLOW: Final = 0.05
 _MIN_CHANCE: Final = 0.1
 """The least probability that a healthy machine is late. Near zero, one late iteration would be proof."""
 _MAX_CHANCE: Final = 0.5
-"""The highest one. If healthy machines were late as often as slow ones, lateness would be no evidence."""
+"""That probability's cap. If healthy machines were late as often as slow ones, it would be no evidence."""
 _SLOW_EVIDENCE: Final = 6.5
 """The log-likelihood ratio of a slow machine. It takes three late iterations in a row at `_MIN_CHANCE`, and
 eleven at `_MAX_CHANCE`.
@@ -158,10 +158,12 @@ class History:
         self.ranks = [RankHistory() for _ in range(ranks)]
         self.processes = processes
         self.timelines: deque[Timeline] = deque(maxlen=_LONG_WINDOW)
+        """The recent iterations, the latest first."""
         self.seconds: deque[float] = deque(maxlen=WINDOW)
         self.plain_seconds: deque[float] = deque(maxlen=WINDOW)
         """How long recent iterations would have taken if no rank had skipped a backward pass."""
         self._costs: deque[list[_Cost]] = deque(maxlen=_LONG_WINDOW)
+        """Each rank's cost in the recent iterations, the latest first."""
         self._usual_all_reduce: deque[float] = deque(maxlen=_MEDIAN_OF)
         """What even the slowest rank waited for the all-reduce, when no rank skipped the last pass."""
         self._lost_overlap = _zeros(_MEDIAN_OF)

@@ -197,7 +197,7 @@ class WarmStart(NamedTuple):
     claim: str | None
     """The PVC that holds the checkpoints to start from; None if they are on a volume of the pod template."""
     mounted: bool = False
-    """Whether that is the job's own checkpoint PVC, and so needs no further mount."""
+    """Whether `claim` is the job's own checkpoint PVC, and so needs no further mount."""
 
 
 def warm_start_of(job: BackupSyncJob) -> WarmStart | None:

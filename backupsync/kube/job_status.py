@@ -119,7 +119,7 @@ def time_of(seconds: float | None) -> str | None:
 
 def conditions_of(memory: JobStatus, generation: int) -> list[ConditionJson]:
     """Return a job's conditions in the form of the Kubernetes API."""
-    # Without Ready, kstatus considers a suspended job rolled out, and `kubectl wait` not ready.
+    # Without Ready, kstatus considers a suspended job rolled out, while `kubectl wait` keeps waiting.
     kept = [c for c in memory.conditions if c.type != "Ready" or _suspended_by(memory) != "Suspended"]
     return with_stalled([condition_json(condition, generation) for condition in kept])
 
@@ -321,6 +321,7 @@ def _replica_fields(view: JobObservation, id_: ReplicaId, history: RankHistory) 
 
 
 def _pod(view: JobObservation, id_: ReplicaId) -> tuple[str, str, str]:
+    """Return the phase, name and node of a replica's pod, or ("Absent", "", "") if it has none."""
     replica = next((r for r in view.replicas if r.id == id_), None)
     if replica is None:
         return "Absent", "", ""

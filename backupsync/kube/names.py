@@ -28,7 +28,7 @@ RESUME_ANNOTATION: Final = f"{GROUP}/resume-from"
 RUN_DIRECTORY_ANNOTATION: Final = f"{GROUP}/run-directory"
 """On a checkpoint PVC, the `checkpoint.runDirectory` of that job, if it had one."""
 INSTANCE_LABEL: Final = "app.kubernetes.io/instance"
-"""Set it only with an owner reference, or Argo CD assigns the object to the Application of that name."""
+"""The job's name. Without an owner reference, Argo CD would assign the object to an Application by it."""
 TRACKING_LABELS: Final = (INSTANCE_LABEL, "argocd.argoproj.io/instance")
 """The labels by which Argo CD assigns objects: its default, and the alternative that it recommends."""
 MANAGED_BY_LABEL: Final = "app.kubernetes.io/managed-by"

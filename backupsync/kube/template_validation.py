@@ -18,7 +18,7 @@ from backupsync.spec.quantities import is_quantity
 _TYPO_SIMILARITY: Final = 0.85
 """The `difflib` similarity from which an unknown name counts as a typo of a known field."""
 _REJECTED_SIMILARITY: Final = 0.6
-"""The same for a field that the API server has rejected. It can be low, as that is certainly wrong."""
+"""A field that the API server has rejected is certainly wrong, so a lower similarity is enough."""
 _ROLES: Final[tuple[Role, ...]] = ("worker", "aggregator", "shard")
 _MAPPINGS: Final = ("securityContext", "resources")
 _LISTS: Final = ("env", "ports", "volumeMounts")

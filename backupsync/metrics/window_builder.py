@@ -169,6 +169,7 @@ class WindowBuilder:
                 self._mark_present(tally)
 
     def _close(self, at: float) -> Window | None:
+        """End the current window and return its statistics; None if it is still too short."""
         began = at if self._began is None else self._began
         iterations = self._done - self._opened
         seconds = at - began

@@ -52,7 +52,7 @@ class RankTotals(Struct, omit_defaults=True):
     whole: Histogram = field(default_factory=Histogram)
     """The compute seconds of each mini-batch that this rank has completed."""
     uncensored: Histogram = field(default_factory=Histogram)
-    """The same for those that had to be finished even if late, and so are not biased toward fast ones."""
+    """The times of those that had to be finished even if late, and so are not biased toward fast ones."""
 
     def take(self, gradients: Sequence[Gradient]) -> None:
         """Add the compute seconds per mini-batch of those of this rank's `gradients` that report them."""

@@ -29,7 +29,7 @@ class IterationTimes(NamedTuple):
     working: float
     """The seconds of data loading and computing of the slowest worker whose gradient was used."""
     transfer: float
-    """The longest accepted step, without `working`."""
+    """The longest accepted step time, less the `working` seconds."""
     update: float
     other: float
     """The rest: the aggregator's other work, such as decoding and summing, and any pause."""
@@ -69,6 +69,7 @@ class RecentIterations(Struct, omit_defaults=True):
 
 
 def _usual_times(times: list[IterationTimes]) -> IterationTimes:
+    """Return the median of each part of an iteration; only of the latest ones if the speed has changed."""
     overall = IterationTimes(*map(median, zip(*times, strict=True)))
     latest = IterationTimes(*map(median, zip(*times[-_MIN_ITERATIONS:], strict=True)))
     shorter, longer = sorted((sum(overall), sum(latest)))

@@ -19,11 +19,11 @@ SUMMED_UP: Final = reasons.TRACE_SUMMED_UP
 _MIN_GRADIENTS: Final = 50
 """The gradients needed for a warning about clipping, a worker that is never accepted, or bias."""
 _MIN_GRADIENTS_RUNNING: Final = 1000
-"""The same during a run. It is higher, because the first gradients are often atypical."""
+"""A running job needs more for such a warning, because the first gradients are often atypical."""
 _MIN_DDP_ITERATIONS: Final = 20
 """The iterations that a DDP worker must have run for a warning that it skipped most passes."""
 _MIN_DDP_ITERATIONS_RUNNING: Final = 100
-"""The same during a run."""
+"""The iterations that the same warning needs while the job runs."""
 _MIN_NOT_FINITE_OF_ONE_WORKER: Final = 10
 """From this many, one worker is blamed for having all non-finite gradients. Fewer may be chance."""
 _MOSTLY_SKIPPED_RATIO: Final = 0.5
@@ -39,7 +39,7 @@ _MIN_AVOIDABLE_SHARE: Final = 0.1
 _MIN_LATE_SAMPLES: Final = 4
 """The finished late gradients that an estimate of the gain from `adaptiveWait` needs."""
 _MIN_LATE_SAMPLES_RUNNING: Final = 12
-"""The same during a run, which takes up to about 100 late gradients. It is high because the first steps are
+"""A running job needs more, which takes up to 100 late gradients. That is because the first steps are
 often atypical, and the warning's event cannot be taken back.
 """
 _MIN_STEP_SECONDS: Final = 0.02

@@ -169,7 +169,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """In a DDP job, the time that all passes, including skipped ones, would take on healthy machines."""
     skipped_work_seconds: float = 0.0
     possible_work_seconds: float = 0.0
-    """The part of it that one backup worker would have skipped, in the iterations that had none."""
+    """The part of `work_seconds` that one backup worker would have skipped, in iterations that had none."""
     counted_passes: int = 0
     """In a DDP job, the backward passes whose number of examples is known."""
     counted_examples: int = 0
@@ -220,7 +220,7 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         return self.saved_seconds if backups else self.possible_seconds
 
     def work_left_out(self, backups: int) -> float:
-        """Return the skips' share of the compute time likewise, or of the passes in an older trace."""
+        """Return the share of the compute time behind `saving`, or of the passes in an older trace."""
         if not self.work_seconds:
             return self.skipped_ratio
         return (self.skipped_work_seconds if backups else self.possible_work_seconds) / self.work_seconds

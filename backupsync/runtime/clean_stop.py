@@ -12,9 +12,9 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, message_path
 
 VARIABLE: Final = "BACKUPSYNC_EXIT_ZERO_ON_STOP"
-"""The operator sets this variable, and so promises to restore the real exit code."""
+"""The variable with which the operator allows exit code 0 for a stop, since it restores the real one."""
 UNFINISHED: Final = "the script was stopped before it had finished"
-"""Starts that termination message. Operators and images of different versions rely on these words."""
+"""Starts a stopped script's message. Operators and images of different versions rely on these words."""
 
 
 def container_exit_code(code: int, environment: Mapping[str, str] = os.environ) -> int:

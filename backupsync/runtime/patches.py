@@ -64,7 +64,7 @@ class Patch(Enum):
         return replaced(owner, name, value)
 
     def wrap(self, owner: Any, name: str, decorator: Callable[[Function], Function]) -> ExitStack:
-        """Likewise replace a function with its decorated version, keeping its name and signature."""
+        """Patch a function with its decorated version, keeping its name and signature; see `replace`."""
         original = getattr(owner, name)
         return self.replace(owner, name, wraps(original)(decorator(original)))
 

@@ -374,6 +374,7 @@ class Metadata(SpecModel):
     """The Kubernetes object metadata that the job uses. Fields added by the API server are ignored."""
 
     name: JobName
+    """Name of the job: at most 45 lower-case letters, digits and dashes."""
     namespace: str | None = None
     """Namespace of the job on a cluster."""
     labels: dict[str, str] = {}
@@ -449,6 +450,7 @@ class NewJob(BackupSyncJob):
 
 
 def _without(given: Any, names: Collection[str]) -> Any:
+    """Return the dict `given` without the keys `names`; anything else is left for validation to reject."""
     if not isinstance(given, dict):
         return given
     return {name: value for name, value in given.items() if name not in names}

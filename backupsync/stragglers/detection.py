@@ -86,6 +86,7 @@ class BusyTimeLimits(Struct, frozen=True):
     median: float
     slow: float
     recovered: float
+    """At or below this, a straggler counts as being as fast as its peers."""
 
 
 class Measurement(Struct, frozen=True, kw_only=True):
@@ -123,7 +124,7 @@ class WindowView(Struct, frozen=True, kw_only=True):
     patience: int
     """For how many windows in a row a worker must now be slow to become a straggler."""
     urgent_patience: int
-    """The same for a worker that was detected while the job had no slack."""
+    """The patience for a worker that was detected while the job had no slack."""
     late_limit: float
 
 

@@ -374,6 +374,7 @@ def threshold_candidates(ctx: Context, verdicts: Mapping[int, WorkerHealth]) -> 
 
 
 def _warm_up_guard(ctx: Context) -> GuardRefusal | None:
+    """Refuse a remediation if training ends before a new process would have warmed up."""
     if not ctx.ends_soon:
         return None
     return GuardRefusal(

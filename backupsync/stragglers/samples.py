@@ -70,7 +70,7 @@ class WorkerSample(Struct, frozen=True, kw_only=True):
     """The fraction of the window's iterations in which the worker's gradient was late."""
     accepted_ratio: float | None = None
     cpu_ratio: float | None = None
-    """CPU time as a fraction of the step time, like the next two. It can exceed 1 with several threads."""
+    """CPU time over step time, which can exceed 1. The run queue and throttling are given alike."""
     run_queue_ratio: float | None = None
     throttled_ratio: float | None = None
     extra_busy_threads: int = 0
@@ -99,7 +99,7 @@ class Samples(Struct, frozen=True, kw_only=True):
     problem: str = ""
     """A message that says why these metrics are unusable; empty if they are usable."""
     reason: reasons.Reason = reasons.NONE
-    """The same as a reason for the job's condition."""
+    """The reason that the job's condition gives for `problem`."""
 
     @property
     def iteration_mean(self) -> float:

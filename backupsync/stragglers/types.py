@@ -125,7 +125,7 @@ class WorkerHealth(Struct, frozen=True, kw_only=True):
     guard: str = ""
     """The name of the guard that keeps this straggler, such as `Cooldown`."""
     decision: str = ""
-    """The same in words, which also end `reason`."""
+    """Why that guard keeps it, in the words that also end `reason`."""
     lost_seconds: float | None = None
     """The lost time since the worker became slow; None unless the rule BreakEven has measured it."""
 

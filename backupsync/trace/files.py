@@ -153,6 +153,7 @@ def decode(raw: bytes) -> Line:
 
 
 def _decoded(block: bytes, path: Path, number: int) -> list[Line]:
+    """Parse a block of the trace file `path` that starts at line `number`. Raises TraceError."""
     if b'"header"' not in block:
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             lines = _decoder.decode_lines(block)

@@ -30,7 +30,7 @@ _MET_EARLIER: Final = 1.05
 other in earlier collectives. A smaller difference may be an error of measurement.
 """
 _LATE_DIVISOR_IF_MET_EARLIER: Final = 10
-"""The divisor in that case. The bar is low, because another rank may have been last in an earlier one."""
+"""After earlier collectives, a smaller delay shares the blame, as another rank may have been last in one."""
 _CLEARLY_LATE: Final = 0.1
 """Below this fraction of its longest delay, a rank was last by chance, and the report's details omit it."""
 

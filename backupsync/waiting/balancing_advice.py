@@ -215,7 +215,7 @@ class RecentSteps(Struct, kw_only=True, omit_defaults=True):
         return float(1 - (computing + iterations * communication) / current_seconds)
 
     def _replayed_gain(self, shares: Mapping[int, float]) -> float:
-        """Return the same for the actual recent steps, whose pauses and costly batches would remain.
+        """Return the gain for the actual recent steps, whose pauses and costly batches would remain.
 
         `shares` has each rank's batch as a fraction of the full size.
         """

@@ -57,6 +57,7 @@ class GradientWaits:
         self._attempts: dict[int, int] = {}
         """By rank, the attempt that is being analyzed. A successor discards its predecessor's times."""
         self._absent: set[int] = set()
+        """The ranks that are evaluating or disconnected."""
         self._absent_since_line: set[int] = set()
         """The ranks that have been absent ever since the last record. The next one does not blame them."""
         self._skipped_seconds = 0.0

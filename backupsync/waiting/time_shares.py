@@ -21,7 +21,7 @@ PART_DESCRIPTIONS: Final = PARTS | {
     "other_waiting": f"{PARTS['other_waiting']} (late but not persistently slow)",
     "restarts": f"{PARTS['restarts']} or waiting for nodes",
 }
-"""The same for sentences, which have more room."""
+"""The words for each category in a sentence, which has more room than a legend."""
 
 
 def time_shares(

@@ -193,6 +193,7 @@ def stop_old_aggregators(draft: PlanBuilder) -> None:
 
 
 def _has_handed_over(draft: PlanBuilder, replica: Replica) -> bool:
+    """Whether an aggregator that was asked to move has exited and left nothing unsaved."""
     if replica.exit is not ExitKind.ASKED or replica.exit_code != Exit.RESTART:
         return False
     if not draft.kind.needs_aggregator:

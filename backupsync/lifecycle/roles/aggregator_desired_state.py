@@ -15,7 +15,7 @@ RESEND_SECONDS = 2.0
 WAITING_SECONDS = 60.0
 """The longest delay before the aggregator is told of pending pods, so that it does not fail the job."""
 _WAITING_DEADLINE_SHARE: Final = 0.25
-"""The same as a share of `belowQuorum.deadlineSeconds`, so that it is told well before that."""
+"""That delay is at most this share of `belowQuorum.deadlineSeconds`, so that it ends well before it."""
 _UNREACHABLE: Final = "node.kubernetes.io/unreachable"
 """The taint of a node whose kubelet has stopped reporting to the API server."""
 

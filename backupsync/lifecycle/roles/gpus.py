@@ -19,7 +19,7 @@ from backupsync.spec import suggestions
 from backupsync.spec.pods import gpus_in
 
 _MAX_NODES: Final = 32
-"""This bounds the size of the status and of each pod."""
+"""The most nodes without a usable GPU that are remembered, to bound the size of the status and the pods."""
 
 
 def has_unusable_gpu(replica: Replica) -> bool:

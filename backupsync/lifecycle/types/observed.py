@@ -49,6 +49,7 @@ class Replica(Struct, frozen=True, kw_only=True):
     ready: bool | None = None
     """Whether the pod passes its readiness probe; None if it has no probe."""
     node: str = ""
+    """Empty for a process, and for a pod that is not scheduled yet."""
     node_ready: bool = True
     node_lost: bool = False
     """Whether the node was deleted, or has been unreachable for longer than nodeLostGraceSeconds."""

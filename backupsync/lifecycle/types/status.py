@@ -321,7 +321,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
 
     restarts: int = 0
-    """Those that count against backoffLimit. Training refunds them, unless a crash keeps repeating."""
+    """The restarts that count against backoffLimit. Training refunds them, unless a crash repeats."""
     refund_from: float | None = None
     """The job's training time at which the current period of `REFUND_SECONDS` began."""
     crashes: tuple[GroupCrash, ...] = ()
@@ -418,7 +418,7 @@ class StartTimer(Struct, frozen=True, kw_only=True):
     pull_seconds: float = 0.0
     """The part of `seconds` in which pods pulled their images and ran their init containers."""
     pulling_seconds: float = 0.0
-    """The same, so far, for the workers that are starting now."""
+    """The seconds of pulls and init containers so far, for the workers that are starting now."""
     is_pulling: bool = False
     """Whether a pod was still pulling or initializing at the last reconcile."""
     timed_attempts: int = 0

@@ -67,6 +67,7 @@ def _nested_aggregator(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _known_desired(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Remove the fields that `Desired` lacks, such as `chief`. The other parts of a status ignore such."""
     desired: dict[str, Any] = _known_fields(stored, Desired)
     for name, kind in (("members", DesiredMember), ("shards", DesiredShard)):
         if isinstance(listed := desired.get(name), list):

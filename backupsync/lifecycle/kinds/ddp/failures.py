@@ -352,6 +352,7 @@ def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> 
 
 
 def _never_ran(replica: Replica) -> bool:
+    """Whether a worker failed before its script started, so that a restart loses nothing."""
     return has_unusable_gpu(replica) or (replica.phase != "Running" and replica.exit_code is None)
 
 

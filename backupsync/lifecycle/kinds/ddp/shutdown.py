@@ -119,7 +119,7 @@ def _wait_for_workers(draft: PlanBuilder, since: float) -> None:
 
 
 def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
-    """The same once the workers, which were told to stop at `since`, have exited. It warns of a late save."""
+    """Return what `_describe_loss` does, once the workers that were stopped at `since` have exited."""
     attempt = draft.history(0).attempts
     saves = saves_on_sigterm(draft.spec, draft.status)
     exited_at = draft.status.group.closing_since or draft.now

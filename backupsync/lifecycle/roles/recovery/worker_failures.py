@@ -243,6 +243,7 @@ def _restart_requested(draft: PlanBuilder, member: MemberIntent) -> bool:
 
 
 def _count_restart(draft: PlanBuilder, member: MemberIntent, replica: Replica, as_crash: str) -> None:
+    """Count a restart in place. If it was not requested, it is also a crash, which `as_crash` describes."""
     draft.update_history(member.rank, restarts_total=draft.history(member.rank).restarts_total + 1)
     if _restart_requested(draft, member):
         draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarts as requested")

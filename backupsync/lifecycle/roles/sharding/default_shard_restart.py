@@ -191,6 +191,7 @@ def _may_have_unsaved_iterations(draft: PlanBuilder) -> bool:
 
 
 def _restart(draft: PlanBuilder) -> None:
+    """Record new pods in the place of those that cannot continue. No failure is counted."""
     state = draft.status.default_shards
     if draft.status.aggregator.attempt == state.restart_from:
         allocate_epoch(draft)

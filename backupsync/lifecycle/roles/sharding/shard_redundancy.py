@@ -14,7 +14,7 @@ from backupsync.lifecycle.state.plan_builder import PlanBuilder
 
 _CONDITION: Final = "ShardsRedundant"
 _MAX_LISTED: Final = 4
-"""For more parts than this, a message gives ranges."""
+"""The most parts that a message lists one by one. For more, it gives ranges."""
 
 
 def report_takeovers(draft: PlanBuilder, before: Sequence[PartStatus]) -> None:

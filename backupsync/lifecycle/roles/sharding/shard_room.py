@@ -115,6 +115,7 @@ def _worker_leaving_most_room(draft: PlanBuilder, workers: list[MemberIntent]) -
 
 
 def _last_stop(draft: PlanBuilder) -> float:
+    """Return when a worker was last stopped for room, or the end of a restart backoff if that is later."""
     return max((history.retry_at for history in draft.status.ranks), default=0.0)
 
 
