@@ -25,7 +25,7 @@ from torch.optim.sgd import sgd
 
 from backupsync.runtime.malloc_tuning import keep_freed_memory
 from backupsync_client.local.child_process import request_long_time_slices
-from backupsync_worker.tensors.device import HostCopier
+from backupsync_worker.tensors.device import copy_on_host
 from backupsync_worker.tensors.gradient_push import norm_of
 
 CHUNK: Final = 512 * 1024
@@ -57,7 +57,7 @@ def _send(parameter: nn.Parameter, place: Tensor) -> None:
 
     def publish(ready: Tensor) -> None:
         assert ready.grad is not None
-        HostCopier().copy(place, ready.grad)
+        copy_on_host(place, ready.grad)
         norm_of(ready.grad)
         ready.grad = None
 

@@ -7,7 +7,7 @@ import torch
 from torch.nn.utils.rnn import pack_sequence
 
 from backupsync.errors import BackupSyncError, ProgramError
-from backupsync_worker.tensors.device import HostCopier, autocast_dtype, to_device
+from backupsync_worker.tensors.device import autocast_dtype, copy_on_host, to_device
 from backupsync_worker.tensors.device_selection import resolve_device
 
 CPU, META = torch.device("cpu"), torch.device("meta")
@@ -103,7 +103,7 @@ def test_pinning_is_left_out_where_the_device_is_the_cpu():
 def test_large_copies_are_complete_at_any_page_offset(further):
     source, buffer = torch.randn(700_001), torch.zeros(700_001 + 4096)
     begin = (source.data_ptr() - buffer.data_ptr()) % 4096 // 4 + further
-    HostCopier().copy(buffer[begin : begin + len(source)], source)
+    copy_on_host(buffer[begin : begin + len(source)], source)
     assert torch.equal(buffer[begin : begin + len(source)], source)
     assert not buffer[:begin].any()
     assert not buffer[begin + len(source) :].any()

@@ -181,16 +181,13 @@ class PendingCopy(Protocol):
         ...
 
 
-class HostCopier:
-    """Copies synchronously between CPU tensors."""
-
-    def copy(self, target: Tensor, source: Tensor) -> None:
-        """Copy `source` to `target`, casting if their dtypes differ."""
-        alike = source.dtype is target.dtype and source.shape == target.shape
-        if alike and source.nbytes >= _LARGE_BYTES and source.is_contiguous() and target.is_contiguous():
-            copy_memory(target.data_ptr(), source.data_ptr(), source.nbytes)
-        else:
-            target.copy_(source)
+def copy_on_host(target: Tensor, source: Tensor) -> None:
+    """Copy `source` to `target`, casting if their dtypes differ."""
+    alike = source.dtype is target.dtype and source.shape == target.shape
+    if alike and source.nbytes >= _LARGE_BYTES and source.is_contiguous() and target.is_contiguous():
+        copy_memory(target.data_ptr(), source.data_ptr(), source.nbytes)
+    else:
+        target.copy_(source)
 
 
 class CudaCopier:
@@ -220,8 +217,3 @@ class CudaCopier:
         with torch.cuda.stream(self._stream):
             yield event
             event.record(self._stream)
-
-
-def copier_for(device: torch.device) -> HostCopier | CudaCopier:
-    """Return the object that copies gradients from `device` to host memory, from where they are sent."""
-    return CudaCopier(device) if device.type == "cuda" else HostCopier()

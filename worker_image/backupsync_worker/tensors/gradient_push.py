@@ -1,10 +1,10 @@
 """Sends a gradient in chunks while backward is still running, like DDP's buckets.
 
-Post-accumulate hooks copy each parameter's gradient into a flat array in the wire dtype, in reverse model
-order (`Schema.gradient`). A gradient that fills whole chunks and needs no cast is sent from where it is. A
-bucket of adjacent parameters is sent once all its gradients are final. On a GPU, its gradients are then
-concatenated and cast or quantized there, and reach the host in one copy. Float32 values that
-bfloat16 holds exactly are narrowed on their device (`gradient_narrowing.py`).
+Post-accumulate hooks collect the gradients in buckets of adjacent parameters, in reverse model order
+(`Schema.gradient`). Once all its gradients are final, a bucket is staged: measured, cast, narrowed
+(`gradient_narrowing.py`) or quantized, and copied into a flat array in the wire dtype. A GPU does that on a
+separate stream, and the CPU on a separate thread. A later hook, or `finish`, then sends it. A CPU gradient
+that fills whole chunks and needs no conversion is sent from where it is.
 
 The views passed to `on_chunk` keep their memory alive, so they can be sent without a copy. The flat array is
 reused once its last view is gone, because new memory costs a page fault every 4 KiB.
@@ -16,6 +16,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import compress, groupby
 from mmap import mmap
@@ -28,7 +29,7 @@ from torch import Tensor, nn
 from backupsync.errors import ProgramError
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.schema import ITEM_BYTES, GradientSlot, gradient_runs, shared_ranges
-from backupsync_worker.tensors.device import DTYPES, Bytes, CudaCopier, PendingCopy, bytes_of, copier_for
+from backupsync_worker.tensors.device import DTYPES, Bytes, CudaCopier, PendingCopy, bytes_of, copy_on_host
 from backupsync_worker.tensors.gradient_narrowing import Narrowing, narrow_on_gpu
 from backupsync_worker.tensors.tensor_memory import owns_storage
 
@@ -47,6 +48,9 @@ _SMALL_BYTES: Final = 64 * 1024
 """The size below which a parameter's gradient is not written to shared memory during backward, but together
 with the other small ones afterwards. Written singly, each would cost as much Python time as a large one, with
 a cold cache."""
+_THREADED_BYTES: Final = 256 * 1024
+"""The size from which a bucket on the CPU is staged in another thread. A smaller one takes less time to stage
+than to hand over."""
 _PROGRESS_SECONDS: Final = 0.05
 """The shortest interval between `on_chunk` calls while gradients are written to shared memory. Those calls
 carry no data, and only let the worker check for messages during backward."""
@@ -121,6 +125,7 @@ class GradientPush:
         self._narrowing = Narrowing(
             slots, (self._elements_of(*chunk) for bucket in self._buckets for chunk in bucket.chunks)
         )
+        self._stager = ThreadPoolExecutor(1, "backupsync-staging")
         self._free: deque[_Flat] = deque()
         self._memory: mmap | None = None
         self._shared: list[Tensor] | None = None
@@ -133,9 +138,9 @@ class GradientPush:
         self._ready: deque[_Bucket] = deque()
         """The buckets (groups of adjacent parameters) whose gradients backward has finished, but which are
         not sent yet."""
-        copiers = {device: copier_for(device) for device in {p.device for p in self._parameters}}
-        self._on_gpu = any(isinstance(copier, CudaCopier) for copier in copiers.values())
-        self._copiers = [copiers[parameter.device] for parameter in self._parameters]
+        copiers = {device: CudaCopier(device) for device in {p.device for p in self._parameters if p.is_cuda}}
+        self._on_gpu = bool(copiers)
+        self._copiers = [copiers.get(parameter.device) for parameter in self._parameters]
         self._hooks = [self._hook(index) for index in range(len(self._parameters))]
         self._stop_collecting()
 
@@ -172,7 +177,6 @@ class GradientPush:
         self._move_hooks_last()
         self._on_chunk = on_chunk
         self._choose_memory()
-        self._had_gradient = [] if self.shared else [p.grad is not None for p in self._parameters]
         self._is_final = [False] * len(self._slots)
         self._last_progress = time.monotonic()
         self._norms.zero_()
@@ -203,10 +207,10 @@ class GradientPush:
                 absent.append(self._slots[index].position)
                 if parameter.is_cpu:  # a GPU copies zeros with the rest of the bucket
                     self._places[index].zero_()
-                self._mark_final(index)
             else:
                 self._take(index, parameter.grad)
                 parameter.grad = None
+            self._mark_final(index)
         self._drain(wait=True)
         norm = self._norm()
         self._stop_collecting()
@@ -224,17 +228,17 @@ class GradientPush:
         self._stop_collecting()
         for hook in self._hooks:
             hook.remove()
+        self._stager.shutdown()
 
     def _stop_collecting(self) -> None:
         self._on_chunk = None
+        if self._shared is None:  # shared memory does not use the buckets
+            self._ready.clear()
+            self._gpu_norms.clear()
+            for bucket in reversed(self._buckets):  # so that the thread does not begin the later ones
+                bucket.reset()
         self._places = []
         self._bytes = _EMPTY
-        if self._shared is not None:  # shared memory does not use the buckets
-            return
-        self._ready.clear()
-        self._gpu_norms.clear()
-        for bucket in self._buckets:
-            bucket.reset()
 
     def _places_in(self, memory: mmap) -> list[Tensor]:
         whole = torch.frombuffer(memory, dtype=self._dtype)
@@ -272,10 +276,12 @@ class GradientPush:
             return
         if self._shared is None:
             self._take(index, parameter.grad)
+            self._mark_final(index)
             return
         if not self._is_small[index]:
             self._take(index, parameter.grad)
             parameter.grad = None
+            self._mark_final(index)
         now = time.monotonic()
         if now - self._last_progress >= _PROGRESS_SECONDS:
             self._last_progress = now
@@ -292,18 +298,18 @@ class GradientPush:
         copier = self._copiers[index]
         if self._is_final[index] and (self._shared is not None or not bucket.missing):
             self._measure(index, self._add_late(index, grad))
-        elif isinstance(copier, CudaCopier):
+        elif copier is not None:
             copier.note_gradient()
             bucket.on_gpu[index] = grad
-        else:
-            if self._shared is None and self._can_send_in_place(index, grad):
-                bucket.in_place = bytes_of(grad).data
-            else:
-                copier.copy(self._places[index], grad)
-            self._measure(index, grad)
-        self._mark_final(index)
-        if self._ready:
-            self._drain(wait=False)
+        elif self._shared is None and owns_storage(grad):
+            bucket.on_host[index] = grad
+        else:  # autograd lets tensors that were summed through views share their gradient's memory
+            bucket.on_host.pop(index, None)
+            self._copy_on_host(index, grad)
+
+    def _copy_on_host(self, index: int, grad: Tensor) -> None:
+        copy_on_host(self._places[index], grad)
+        self._measure(index, grad)
 
     def _take_small(self) -> None:
         """After backward, write the gradients below `_SMALL_BYTES` to shared memory in one torch call."""
@@ -348,33 +354,51 @@ class GradientPush:
     def _refuse(self, index: int, why: str) -> ProgramError:
         return ProgramError(f"parameter {self._slots[index].entry.name!r}: its gradient {why}")
 
-    def _can_send_in_place(self, index: int, grad: Tensor) -> bool:
-        """Whether `grad`, of parameter `index`, can be sent without a copy, as nothing else will write to it.
-
-        The program may hold a gradient from earlier micro-batches, and autograd lets tensors that were summed
-        through views share their gradient's memory.
-        """
-        if self._had_gradient[index] or grad.dtype is not self._dtype or not grad.is_contiguous():
-            return False
-        alone = len(self._bucket_of[index].members) == 1 and grad.numel() > 0
-        return alone and owns_storage(grad)
-
     def _mark_final(self, index: int) -> None:
-        if self._is_final[index]:
-            return
+        """Stage the parameter's bucket if that is now complete, and send the buckets that are staged."""
+        was_final = self._is_final[index]
         self._is_final[index] = True
-        if self._shared is not None:  # nothing to send
+        if was_final or self._shared is not None:  # nothing to send
             return
         bucket = self._bucket_of[index]
         bucket.missing -= 1
         if not bucket.missing:
             if self._on_gpu:
                 self._start_copies(bucket)
-            if self._narrows and not bucket.copies:
-                self._narrow_on_host(bucket)
+            if bucket.on_host or not bucket.copies:
+                self._start_staging(bucket)
             self._ready.append(bucket)
+        self._drain(wait=False)
 
-    def _narrow_on_host(self, bucket: "_Bucket") -> None:
+    def _start_staging(self, bucket: "_Bucket") -> None:
+        """Take a complete bucket's CPU gradients from their parameters, and have them staged.
+
+        Only one that nothing else can reach, and so change, is read later. Any other is copied at once. No
+        caller may therefore hold a gradient in a variable.
+        """
+        gradients = {}
+        for index in list(bucket.on_host):
+            alias = bucket.on_host.pop(index).detach()
+            self._parameters[index].grad = None
+            if owns_storage(alias):
+                gradients[index] = alias
+            else:
+                self._copy_on_host(index, alias)
+        if sum(size for _, size in bucket.chunks) < _THREADED_BYTES:
+            self._stage(bucket, gradients)
+        else:
+            bucket.staging = self._stager.submit(self._stage, bucket, gradients)
+
+    def _stage(self, bucket: "_Bucket", gradients: dict[int, Tensor]) -> None:
+        for index, grad in gradients.items():
+            is_alone = len(bucket.members) == 1 and grad.numel() > 0
+            if is_alone and grad.dtype is self._dtype and grad.is_contiguous():
+                bucket.in_place = bytes_of(grad).data
+                self._measure(index, grad)
+            else:
+                self._copy_on_host(index, grad)
+        if not self._narrows or bucket.copies:
+            return
         for offset, size in bucket.chunks:
             source = self._chunk(bucket, offset, size)
             target = self._bytes[offset : offset + size]
@@ -390,7 +414,7 @@ class GradientPush:
     def _start_copies(self, bucket: "_Bucket") -> None:
         """Start copying a bucket's gradients to the host, with one copy for adjacent ones on the same GPU."""
         for copier, run in groupby(bucket.members, self._copiers.__getitem__):
-            if isinstance(copier, CudaCopier):
+            if copier is not None:
                 with copier.copying() as done:
                     self._copy_from_gpu(bucket, list(run))
                 bucket.copies.append(done)
@@ -438,15 +462,16 @@ class GradientPush:
     def _drain(self, wait: bool) -> None:
         """Send, in order, the buckets (groups of adjacent parameters) whose gradients backward has finished.
 
-        It stops at one whose copy from a GPU is unfinished, unless `wait` is set.
+        It stops at one that is still being staged, unless `wait` is set.
         """
         while self._ready:
             bucket = self._ready[0]
-            if bucket.copies:
-                if not wait and not all(copy.query() for copy in bucket.copies):
-                    return
-                for copy in bucket.copies:
-                    copy.synchronize()
+            if not wait and not bucket.is_staged:
+                return
+            for copy in bucket.copies:
+                copy.synchronize()
+            if bucket.staging is not None:
+                bucket.staging.result()
             self._ready.popleft()
             self._emit(bucket)
             # Free their memory for the next gradients of this backward.
@@ -522,6 +547,9 @@ class _Bucket:
     on_gpu: dict[int, Tensor] = field(default_factory=dict)
     """The bucket's gradients on a GPU, by parameter index. They are kept alive here until their copy to the
     host has finished."""
+    on_host: dict[int, Tensor] = field(default_factory=dict)
+    """The bucket's gradients on the CPU that are not staged yet, by parameter index."""
+    staging: Future[None] | None = None
     encoded: list[Callable[[], None]] = field(default_factory=list)
     """For each chunk of this bucket's gradients that the GPU has compressed, a function that sends it; empty
     without compression."""
@@ -531,14 +559,23 @@ class _Bucket:
     tested: dict[int, tuple[list[range], Tensor]] = field(default_factory=dict)
     """By a chunk's offset, the pieces that a GPU tests, and the host's copy of which ones stay float32."""
 
+    @property
+    def is_staged(self) -> bool:
+        """Whether its chunks can be sent without waiting."""
+        return (self.staging is None or self.staging.done()) and all(copy.query() for copy in self.copies)
+
     def reset(self) -> None:
-        """Wait for this bucket's unfinished GPU copies, and clear its state for the next gradient."""
+        """Wait until nothing stages this bucket, and clear its state for the next gradient."""
+        if self.staging is not None and not self.staging.cancel():
+            self.staging.exception()  # waits, and does not raise an error for a second time
         for copy in self.copies:  # of an abandoned gradient, whose memory is about to be reused
             copy.synchronize()
         self.missing = len(self.members)
         self.in_place = None
         self.copies = []
         self.on_gpu = {}
+        self.on_host = {}
+        self.staging = None
         self.encoded = []
         self.narrowed = {}
         self.tested = {}
