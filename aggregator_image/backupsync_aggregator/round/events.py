@@ -19,8 +19,7 @@ from backupsync.wire.messages import (
 )
 
 DISCONNECTED: Final = "disconnected: "
-"""The prefix of `MemberLeft.detail` if the worker announced that it leaves, instead of timing out. The
-worker's own reason follows it."""
+"""Precedes the worker's own reason in `MemberLeft.detail` if it announced that it leaves."""
 
 
 def is_exception(detail: str) -> bool:
@@ -30,10 +29,7 @@ def is_exception(detail: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DesiredState:
-    """The operator or the local runner has said which workers the job should have, or that it should stop.
-
-    A change of N or b takes effect between iterations.
-    """
+    """The backend's desired state. A change of N or b takes effect between iterations."""
 
     members: tuple[DesiredMember, ...]
     workers: int
@@ -41,26 +37,18 @@ class DesiredState:
     suspend: bool = False
     stop: bool = False
     restart: tuple[MemberId, ...] = ()
-    """The workers that should restart their process in place. Each stays listed until it has rejoined with a
-    higher restart count."""
+    """The workers to restart in place. Each stays listed until it has rejoined with a higher `start`."""
     waiting: bool = False
-    """Whether the operator or `backupsync run` reports that the job's missing workers cannot start yet. The
-    aggregator then pauses its own deadline for those workers, because the reporter enforces one."""
+    """Whether the missing workers cannot start yet. The backend's deadline then replaces the round's."""
     suspend_grace_seconds: float | None = None
-    """How long a job that is being suspended waits for its current iteration to complete. It overrides
-    `runPolicy.suspendGraceSeconds` in the aggregator's copy of the manifest, which an edit may have outdated.
-    None means that the copy applies."""
+    """Overrides `runPolicy.suspendGraceSeconds`, which an edit may have outdated in the manifest."""
     saves_first: bool = False
-    """Whether a suspension only pauses training, because its checkpoint has yet to be written. The next
-    desired state then completes or withdraws it."""
+    """Whether a suspension only pauses training until its checkpoint, and the next state decides."""
 
 
 @dataclass(frozen=True, slots=True)
 class SplitChosen:
-    """The automatic choice of backup workers has picked another N, the number of gradients per update.
-
-    `workers` is the new N, and `machines` the unchanged N + b. The choice applies until the job is rescaled.
-    """
+    """`aggregation.choose` has picked `workers` as N among N + b `machines`, until the job is rescaled."""
 
     workers: int
     machines: int
@@ -73,8 +61,7 @@ class MemberJoined:
     member: MemberId
     start: int
     lost_shard: bool = False
-    """Whether the worker rejoins only because it lost its connection to a parameter shard. It has not
-    crashed, so its mini-batch is not suspected of causing a crash."""
+    """Whether it only lost its connection to a shard, so that its mini-batch is not suspected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,35 +76,25 @@ class MemberLeft:
 
 @dataclass(frozen=True, slots=True)
 class MemberReady:
-    """A worker is ready for a mini-batch.
-
-    `holds` is the iteration of the parameters that it already has, or -1 if it has none.
-    """
+    """A worker is ready for a mini-batch."""
 
     member: MemberId
     holds: int
     batches_per_epoch: int | None = None
     """Mini-batches in one epoch of the worker's dataset, if known."""
     dataset_length: int | UnsetType | None = UNSET
-    """The number of examples in the worker's dataset. None for a stream; UNSET if the worker has no dataset,
-    or its version does not report this."""
+    """The dataset's number of examples; None for a stream, and UNSET if the worker has no dataset."""
     is_implied: bool = False
-    """Whether the worker's readiness was implied by a finished gradient instead of a READY message. The event
-    then says nothing about the dataset."""
+    """Whether a finished gradient implied this event, which then says nothing about the dataset."""
     mobility: Mobility | None = None
-    """For a sharded stream, whether the worker can take over the data shards of others, or why it cannot.
-    None for any other data."""
+    """For a sharded stream, whether the worker can take over other data shards, or why not."""
     stream_changed: bool | None = None
     """Whether the worker's stream begins with other examples than the checkpoint's; None if not compared."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """A worker reports on its current step, so that `adaptiveWait` can decide whether to wait for it.
-
-    If `remaining` is None, it has loaded a mini-batch of `size` tensor elements. Otherwise it expects to
-    finish in `remaining` seconds.
-    """
+    """For `adaptiveWait`: a worker has loaded `size` tensor elements, or has `remaining` seconds left."""
 
     member: MemberId
     iteration: int
@@ -128,10 +105,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class CatchingUp:
-    """A worker is skipping ahead in a streamed dataset to reach its assigned mini-batch.
-
-    It has come to mini-batch `position`, and needs mini-batch `target`.
-    """
+    """A worker is skipping ahead in its stream, and is at mini-batch `position` of `target`."""
 
     member: MemberId
     position: int
@@ -151,26 +125,19 @@ class StreamStarted:
 
 @dataclass(frozen=True, slots=True)
 class StreamStateTaken:
-    """A worker has sent a `state_dict` of its streamed dataset, or of one data shard of it.
-
-    Mini-batch `first` and all later ones can be read from that state.
-    """
+    """A worker has sent a stream's `state_dict`, from which mini-batch `first` and later can be read."""
 
     member: MemberId
     first: int
     data: bytes
     is_shard: bool = False
     shard: DataShard | None = None
-    """The data shard (part of the stream) that the `state_dict` belongs to, if `is_shard` is set. None then
-    means the data shard whose index is the worker's rank."""
+    """With `is_shard`, the state's data shard; None for the one whose index is the worker's rank."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardRestored:
-    """A worker has loaded the saved state of a data shard, which is one part of a streamed dataset.
-
-    `is_exact` says whether the data shard then continued with the same examples.
-    """
+    """A worker has loaded a data shard's state, which `is_exact` if the same examples followed."""
 
     member: MemberId
     shard: DataShard
@@ -179,11 +146,9 @@ class ShardRestored:
 
 @dataclass(frozen=True, slots=True)
 class ShardRead:
-    """A worker has reported how far it has read its data shard, which is its part of a streamed dataset.
+    """If `ticket` is applied, the worker's data shard continues at its own mini-batch `position`.
 
-    If the gradient of the job's mini-batch `ticket` is applied, the data shard continues at its own
-    mini-batch `position`. The report is needed if the aggregator did not say which one to read, or the
-    worker could not follow it, as after a script has switched its dataset.
+    A worker reports this if it has chosen the mini-batch itself, as after a script has switched its dataset.
     """
 
     member: MemberId
@@ -200,34 +165,24 @@ class Committed:
     whole: bool
     """Whether every chunk of the gradient has arrived."""
     finite: bool
-    """Whether the gradient is free of NaN and infinity, according to both its worker and the parameter
-    server."""
+    """Whether the gradient has no NaN or infinity, according to both its worker and the store."""
     wrote_model: bool = False
     """Whether the program has written to buffers or parameters, as BatchNorm does."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """The parameter shards have averaged an update's gradients, but have not run the optimizer step yet.
-
-    This answers the aggregator's `Prepare` request. The update can be applied, unless the failover of a shard
-    has left gradients incomplete.
-    """
+    """The answer to `Prepare`: the shards have averaged the gradients, but have not stepped yet."""
 
     incomplete: frozenset[MemberId] = frozenset()
-    """The workers whose accepted gradient lost a part when a parameter shard failed over. If such a worker
-    has sent several gradients, none of them counts."""
+    """The workers whose accepted gradient lost a part in a failover. None of their gradients counts."""
     resending: frozenset[MemberId] = frozenset()
-    """The workers that have been asked to send again the part of their gradient that was lost with a
-    parameter shard."""
+    """The workers that have been asked to send that part again."""
 
 
 @dataclass(frozen=True, slots=True)
 class GradientResent:
-    """A worker has sent a new shard the part of its gradient that was lost in a failover.
-
-    The gradient is then complete again, unless its iteration has ended meanwhile.
-    """
+    """A worker has sent again the part of its gradient that was lost in a failover."""
 
     member: MemberId
     finite: bool = True
@@ -243,8 +198,7 @@ class BatchAbandoned:
     timing: Timing | None = None
     """The time that the worker spent on the abandoned mini-batch, by its own clock; None if unknown."""
     unreadable: str = ""
-    """The dataset's error if the mini-batch could not be read, or `SKIPPED_BATCH` if the program's `loss`
-    returned None. Empty if the mini-batch was abandoned for another reason."""
+    """The dataset's error if it could not read, or `SKIPPED_BATCH` if `loss` returned None."""
     repeat: bool = False
     """Whether the worker asks to be assigned the abandoned mini-batch again."""
     position: int | None = None
@@ -273,8 +227,7 @@ class EvaluationDone:
     not_finite: tuple[str, ...] = ()
     """Names of the returned metrics that were NaN or infinite; not included in `metrics`."""
     invalid: str | None = None
-    """An error message if the evaluation returned usable metrics, but one that `stopWhen` or
-    `checkpoint.best` needs is not a number; otherwise None."""
+    """An error if a metric that `stopWhen` or `checkpoint.best` needs is not a number."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,10 +15,7 @@ class QuorumChange(Enum):
 
 
 class Quorum:
-    """Tracks how many gradients an iteration needs, and whether enough workers are live for that.
-
-    It holds the current and the desired numbers of workers (N) and backup workers (b).
-    """
+    """Tracks the current and the desired N and b, and whether enough workers are live for them."""
 
     def __init__(self, spec: AggregationSpec, workers: int, backups: int, now: float) -> None:
         self._policy = spec.below_quorum
@@ -30,23 +27,16 @@ class Quorum:
         self._desired_workers = workers
         self._desired_backups = backups
         self.shrunk: int | None = None
-        """The reduced number of gradients per update while `belowQuorum.policy: Shrink` lets the job train
-        with too few workers; None at other times."""
+        """The reduced number of gradients per update while the policy Shrink applies."""
         self.redistributes = False
-        """Whether the live workers take over the examples of missing ones (`belowQuorum.policy:
-        Redistribute`), so that `belowQuorum.minimum` workers are enough to train."""
+        """Whether the policy Redistribute applies, so that `belowQuorum.minimum` workers are enough."""
         self.begun = False
         self.goal = 0
-        """The number of gradients that the current iteration needs to complete. It is usually the job's
-        number of workers, not counting backups (1 in mode Async), but may be lower, as at the end of the
-        data."""
+        """The gradients that the current iteration needs, which may be fewer, as at the end of the data."""
         self.note: str | None = None
-        """Why the current iteration needs fewer gradients than usual: workers are missing ("Shrunk"), the job
-        is being scaled down ("Resized"), or the data has run out ("EndOfData"). None if it needs the usual
-        number."""
+        """Why `goal` is lower than usual: "Shrunk", "Resized" or "EndOfData"."""
         self.excused = False
-        """Whether the operator or `backupsync run` has reported that the job's missing workers cannot start
-        yet. The aggregator's deadline for them to join is then paused, and the reporter's own applies."""
+        """Whether the missing workers cannot start yet. The backend's deadline then replaces this one."""
         self._below_since: float | None = now
         """Since when too few workers are live for the job to train; None while there are enough."""
         self._minimum_since: float | None = now
@@ -54,19 +44,12 @@ class Quorum:
 
     @property
     def nominal(self) -> int:
-        """The number of gradients per update when no worker is missing.
-
-        It is the number of workers, not counting backups, or 1 with asynchronous SGD (mode Async).
-        """
+        """The number of gradients per update when no worker is missing."""
         return 1 if self._async else self.workers
 
     @property
     def required(self) -> int:
-        """The number of gradients that an update needs at present.
-
-        It is the number of workers, not counting backups, or 1 with asynchronous SGD (mode Async). It is
-        lower while workers are missing and `belowQuorum.policy: Shrink` lets the others train on.
-        """
+        """The number of gradients that an update needs at present."""
         return self.nominal if self.shrunk is None else min(self.nominal, self.shrunk)
 
     @property
@@ -76,29 +59,18 @@ class Quorum:
 
     @property
     def fewest(self) -> int:
-        """The fewest live workers with which the `belowQuorum` policies Shrink and Redistribute train.
-
-        It is `belowQuorum.minimum`, capped at the number below which that policy applies (`full`).
-        """
+        """The fewest live workers with which the policies Shrink and Redistribute train."""
         return min(self._policy.minimum, self.full)
 
     @property
     def full(self) -> int:
-        """The number of live workers below which the job's `belowQuorum` policy applies.
-
-        Before training starts, it is the number of workers, not counting backups, unless the policy Shrink
-        has lowered it. Afterwards it is the number of gradients that an update needs, or the desired number
-        of workers if that is lower.
-        """
+        """The number of live workers below which the job's `belowQuorum` policy applies."""
         if not self.begun:
             return self.workers if self.shrunk is None else self.shrunk
         return min(self.required, 1 if self._async else self._desired_workers)
 
     def set_target(self, workers: int, backups: int) -> None:
-        """Set the desired numbers of workers (N) and backup workers (b).
-
-        Before training starts they apply at once, and later only between iterations.
-        """
+        """Set the desired N and b, which apply at once before training, and later between iterations."""
         self._desired_workers = workers
         self._desired_backups = backups
         if not self.begun:
@@ -115,11 +87,7 @@ class Quorum:
         self.excused = excused
 
     def settle(self, live: int) -> bool:
-        """Between iterations, adopt the desired numbers of workers (N) and backup workers (b).
-
-        Return whether they changed. A lower N is adopted at once, but a higher one only when that many
-        workers are `live`. b changes together with N.
-        """
+        """Adopt the desired N and b, but a higher N only with that many `live`; return if they changed."""
         if self.shrunk is not None and not self._async:
             # Grow back towards N as workers return.
             self.shrunk = max(self.shrunk, live)
@@ -150,20 +118,12 @@ class Quorum:
         self.note = "EndOfData"
 
     def relax(self, accepted: int, reachable: int) -> None:
-        """Let the current iteration complete with fewer gradients, if the job is being scaled down.
-
-        That applies only if it can no longer get as many as it needs; `reachable` is the most that it can
-        get. It then needs the new number of workers, or the gradients already `accepted` if those are more.
-        """
+        """Lower the current iteration's goal if the job is scaled down, and it is no longer `reachable`."""
         if reachable < self.goal and self._desired_workers < self.workers and not self._async:
             self._lower(max(self._desired_workers, accepted), "Resized")
 
     def watch(self, live: int, accepted: int, now: float) -> QuorumChange:
-        """Check the number of `live` workers against the `belowQuorum` policy, and return what follows.
-
-        The job is fine, waits, or must fail. Or the policy Shrink lowers the number of gradients per update
-        in this call, though for the current iteration not below the number already `accepted`.
-        """
+        """Apply the `belowQuorum` policy. Shrink lowers the goal, though not below the number `accepted`."""
         shrinks = self._policy.policy is BelowQuorum.SHRINK
         minimum = self.fewest
         self._minimum_since = _since(self._minimum_since, live < minimum, now)

@@ -12,10 +12,7 @@ from backupsync.batch_ranges import ExampleRanges
 
 
 class Piece(NamedTuple):
-    """A range of examples within the mini-batch `ticket`, from `start` to before `stop`.
-
-    `length` is the size of the whole mini-batch.
-    """
+    """The examples from `start` to before `stop` of the mini-batch `ticket`, which has `length`."""
 
     ticket: int
     start: int
@@ -45,12 +42,10 @@ class Batch(NamedTuple):
     """The examples that a worker loads for one forward pass, while it covers for missing workers."""
 
     ticket: int
-    """The number by which the aggregator tells a worker which examples to load. For a whole mini-batch it is
-    that mini-batch's index. Otherwise it encodes the batch's start and size, as a `BatchRange` does."""
+    """A whole mini-batch's index, or else the batch's start and size, encoded as by `BatchRange`."""
     size: int
     ranges: ExampleRanges
-    """The ranges of examples to load; empty if the batch is a whole mini-batch whose examples follow from its
-    index."""
+    """The examples to load; empty for a whole mini-batch whose examples follow from its index."""
     is_whole: bool
 
 
@@ -63,10 +58,7 @@ class Share(NamedTuple):
 
     @property
     def ticket(self) -> int:
-        """The number that identifies, in messages, the gradient that a worker computes from these examples.
-
-        It is the number of the first of the batches that the worker accumulates.
-        """
+        """The ticket of the first batch, which identifies the share's gradient in messages."""
         return self.batches[0].ticket
 
     @property
@@ -86,10 +78,7 @@ def count_examples(pieces: Sequence[Piece]) -> int:
 
 
 def apportion(total: int, speeds: Sequence[float], smallest: int = 1) -> list[int]:
-    """Split `total` into one whole number per entry of `speeds`, in proportion to those speeds.
-
-    Each number is at least `smallest`, provided that `total` is large enough for that.
-    """
+    """Split `total` in proportion to `speeds`, into whole numbers of at least `smallest` if possible."""
     counts = [0] * len(speeds)
     left = total
     speed_left = sum(speeds)
@@ -106,11 +95,7 @@ def apportion(total: int, speeds: Sequence[float], smallest: int = 1) -> list[in
 def divide_examples(
     pieces: Sequence[Piece], speeds: Sequence[float], step: int, smallest: int
 ) -> list[Pieces]:
-    """Split ranges of examples into one group per worker, in proportion to the workers' `speeds`.
-
-    Except for the last one, the groups' sizes are multiples of `step`, and at least `smallest` if there are
-    enough examples.
-    """
+    """Split examples in proportion to `speeds`, in multiples of `step` except for the last group."""
     steps = apportion(-(-count_examples(pieces) // step), speeds, -(-smallest // step))
     return _cut(pieces, [count * step for count in steps])
 
@@ -122,10 +107,7 @@ def divide_pieces(pieces: Sequence[Piece], speeds: Sequence[float]) -> list[Piec
 
 
 def cut_into_batches(share: Pieces, batch_size: int, step: int) -> list[Pieces]:
-    """Cut a worker's examples into the fewest batches of up to `batch_size`.
-
-    The batches are as equal as possible, with sizes that are multiples of `step` except for the last one.
-    """
+    """Cut a share into the fewest, most equal batches, in multiples of `step` except for the last."""
     count = -(-count_examples(share) // batch_size)
     if count == len(share) and all(piece.is_whole for piece in share):
         return [(piece,) for piece in share]

@@ -47,12 +47,12 @@ _OBSTACLES: Final[dict[Mobility, tuple[str, str]]] = {
     "other-dataset": ("the script has switched its dataset", "train on one stream"),
     "samples": ("a worker's data shard is the stream itself, so it cannot open another", _NEW_OBJECT),
 }
-"""For each reason why workers cannot take over each other's data shards, the cause and the suggested fix as
-users see them."""
+"""The cause and the remedy of each reason why workers cannot take over each other's data shards."""
 MIN_REPORTED_WAITS: Final = 20
 REPORTED_WAIT_SHARE: Final = 0.25
-"""The job warns once `MIN_REPORTED_WAITS` updates, and this fraction of all, have waited for a data shard
-that cannot move. Among equal workers, chance causes far fewer waits."""
+"""The job warns once this share of the updates, and `MIN_REPORTED_WAITS`, have waited for a data shard that
+cannot move. Among equal workers, chance causes far fewer waits.
+"""
 
 
 def set_up(state: State) -> None:
@@ -81,11 +81,7 @@ def _ranks(state: State) -> int:
 
 
 def obstacle(state: State) -> tuple[str, str] | None:
-    """Return the cause and the suggested fix if workers cannot take over each other's data shards.
-
-    A data shard is one worker's part of a streamed dataset. Return None if they can, or if the job has no
-    sharded stream. An unusable `state_dict` is no obstacle while there are fewer ranks than data shards.
-    """
+    """Return the cause and the remedy if workers cannot take over each other's data shards."""
     shards = state.streams.shards
     if shards is None or shards.obstacle is None:
         return None
@@ -113,10 +109,7 @@ def begin_next_pass(state: State) -> bool:
 
 
 def note_update(state: State) -> None:
-    """Advance a streamed dataset's shards past the mini-batches in the current iteration's update.
-
-    They also move past mini-batches that were discarded and will not be computed again.
-    """
+    """Advance the data shards past the mini-batches that this update has applied or discarded."""
     shards = state.streams.shards
     if shards is None:
         return
@@ -184,10 +177,7 @@ def leaves_room(state: State, worker: WorkerState) -> bool:
 
 
 def check(state: State) -> None:
-    """Reassign a sharded stream's data shards after workers have joined or left, or the job was scaled.
-
-    If the number of data shards no longer fits the workers, the stream is divided again.
-    """
+    """Reassign the data shards after workers have changed, or divide the stream again if need be."""
     shards = state.streams.shards
     if shards is None or state.conclusion is not None:
         return
@@ -228,11 +218,7 @@ def _policy(state: State, shards: DataShardsState) -> Policy:
 
 
 def _follow_scaling(state: State, shards: DataShardsState, *, can_move: bool) -> None:
-    """Divide the stream among a new number of workers, or fail the job if that would break its promise.
-
-    `can_move` says whether workers can open another data shard. If not, running workers keep the one that
-    they have.
-    """
+    """Divide the stream among a new number of workers, or fail the job if that breaks its promise."""
     before = shards.positions.total
     total = _ranks(state)
     has_begun = any(shard.position or shard.tickets for shard in shards.positions.shards)
@@ -292,10 +278,7 @@ def _divide_again(state: State, shards: DataShardsState, *, keeps_positions: boo
 
 
 def _wait_for_reader(state: State, shards: DataShardsState, rank: int | None) -> None:
-    """Fail the job if it has waited too long for the lost worker of `rank`, whose data shard it needs.
-
-    The limit is `belowQuorum.deadlineSeconds`.
-    """
+    """Fail the job if it has waited too long for the lost worker of `rank`, whose data shard it needs."""
     if rank is None or obstacle(state) is None:
         shards.waiting_since = None
         return
@@ -310,10 +293,7 @@ def _wait_for_reader(state: State, shards: DataShardsState, rank: int | None) ->
 
 
 def describe_wait(state: State) -> str | None:
-    """Return a status message if the job waits for a lost worker that alone can read the remaining data.
-
-    Return None if it does not wait.
-    """
+    """Return a message if the job waits for a lost worker that alone can read the remaining data."""
     shards = state.streams.shards
     if shards is None or shards.waiting_since is None:
         return None
@@ -330,10 +310,7 @@ def _describe_awaited(state: State, shards: DataShardsState) -> str:
 
 
 def _why_unbalanced(state: State, shards: DataShardsState) -> tuple[str, str] | None:
-    """Return the cause and the suggested fix if a slow worker's data shard cannot go to a faster one.
-
-    Return None if it can.
-    """
+    """Return the cause and the remedy if a slow worker's data shard cannot go to a faster one."""
     if shards.obstacle is not None:
         return _OBSTACLES[shards.obstacle]
     if shards.is_exact is False and state.spec.training.epochs is not None:

@@ -11,55 +11,41 @@ from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 ABSENCE_SECONDS: Final = 60.0
-"""How long a data shard (one worker's part of a stream) waits at most for its lost worker before another
-takes it over. A worker that is lost, evaluating or skipping ahead also does not count as slow for this long.
-A process restarts and a pod is replaced within about that time, which saves moving the data shard to another
-worker and back."""
+"""How long a data shard waits for its lost worker, and an absent worker does not count as slow. A process
+restarts and a pod is replaced within about that time, which saves a handover and its return.
+"""
 BEHIND_DEVIATIONS: Final = 3.0
-"""A data shard counts as behind if its number of trained mini-batches is below the mean of all data shards by
-more than this many square roots of that mean. Among equal workers, chance decides who is late, and its
-standard deviation is at most 0.7 of that square root."""
+"""A data shard is behind if its trained mini-batches are this many square roots of the mean below the mean.
+Among equal workers, chance decides who is late, with a standard deviation of at most 0.7 such roots.
+"""
 FAR_BEHIND_SHARE: Final = 0.75
-"""One of two conditions for warning that a data shard (one worker's part of a stream) is neglected: its
-number of trained mini-batches must be below this fraction of the mean over the unfinished data shards. The
-other is that the gap is too large for chance, as `WARNING_DEVIATIONS` defines."""
+"""A warning needs a data shard below this fraction of the mean, and also by `WARNING_DEVIATIONS`."""
 WARNING_DEVIATIONS: Final = 2.0
-"""One of two conditions for warning that a data shard (one worker's part of a stream) is neglected: its
-number of trained mini-batches must be below the mean by more than this many square roots of the mean.
-`FAR_BEHIND_SHARE` is the other. The value is less than `BEHIND_DEVIATIONS`, at which the data shard may go to
-a faster worker, so that a job that ends before then still gets the warning. A data shard that cannot move is
-waited for from this lag on, which equal workers rarely reach."""
+"""Less than `BEHIND_DEVIATIONS`, so that a job that ends before an exchange still gets the warning. A data
+shard that cannot move is waited for from this lag on, which equal workers rarely reach.
+"""
 INEXACT_LAG_EXAMPLES: Final = 24_000
-"""How many examples a data shard must at least be behind the mean of all data shards before it may go to a
-faster worker, if its saved state cannot be restored exactly. Such swaps are then so rare that losing shuffle
-buffers of 1,000 examples costs less than 1 % of the data."""
+"""The lag that justifies an exchange if restores are inexact. Exchanges are then so rare that losing shuffle
+buffers of 1,000 examples costs less than 1 % of the data.
+"""
 SEEK_PAUSE_FACTOR: Final = 25.0
-"""After two workers have swapped data shards, the next swap waits this many times as long as it took to seek
-to the new position. Seeks thus cost at most 4 % of the time."""
+"""The next exchange waits this many times as long as the last seek, so seeks cost at most 4 %."""
 
 Trained = Mapping[int, int]
-"""How many mini-batches the job has trained on from each data shard (one worker's part of a stream), by the
-data shard's index. Data shards that have been read to their end are left out."""
+"""By index, how many mini-batches of each unfinished data shard the job has trained on."""
 
 
 class Policy(NamedTuple):
-    """The facts that decide whether a stream's data shard may move to another worker.
-
-    A move can lose examples, such as those in a shuffle buffer.
-    """
+    """What decides whether a data shard may move, which can lose examples such as a shuffle buffer's."""
 
     is_exact: bool | None
-    """Whether a data shard continues with exactly the same examples after its saved state is loaded; None
-    until a worker has tried."""
+    """Whether a data shard continues with the same examples after a restore; None until one was tried."""
     needs_every_example: bool
     batch_size: int
 
     @property
     def allows_balancing(self) -> bool:
-        """Whether a data shard may move between two working ranks just to even out how many each reads.
-
-        It may if the move is known to lose no examples, or the job does not need every example.
-        """
+        """Whether a data shard may move between two working ranks just to even out their load."""
         return self.is_exact is True or not self.needs_every_example
 
 
@@ -71,25 +57,17 @@ class Exchange(NamedTuple):
 
 
 class ShardReaders:
-    """Decides which rank reads each data shard of a streamed dataset.
-
-    A data shard's mini-batches are assigned only to that rank, its reader.
-    """
+    """Decides which rank reads each data shard. Only that rank gets its mini-batches."""
 
     def __init__(self, total: int) -> None:
         self.rank_of = list(range(total))
-        """The rank that reads each data shard, by the data shard's index. That rank's worker may be absent at
-        the moment."""
+        """The reader of each data shard, by index. Its worker may be absent at the moment."""
         self._absent_since: dict[int, float] = {}
-        """For each rank that has a data shard but cannot train at the moment, the time since which that is
-        so."""
+        """Since when each rank that has a data shard has been unable to train."""
         self._recent: list[float] = [0.0] * total
-        """For each data shard, how many of its mini-batches were trained on since any data shard last moved
-        to another worker. This shows the speed of its present worker, which the total since the job's start
-        does not."""
+        """Each data shard's mini-batches since any last moved, which show the speed of its present worker."""
         self._seeking: tuple[int, float] | None = None
-        """The index of the data shard that last went to a faster worker, and the time of that move. None once
-        that worker has loaded its first mini-batch from it, or the data shard has moved again."""
+        """The data shard that last went to a faster worker and when, until that has found its position."""
         self._next_exchange_at = 0.0
 
     def shards_of(self, rank: int) -> list[int]:
@@ -97,40 +75,26 @@ class ShardReaders:
         return [index for index, reader in enumerate(self.rank_of) if reader == rank]
 
     def note_training(self, ranks: Collection[int], now: float) -> None:
-        """Note the `ranks` that can train, and start timing the absence of the others that have a data shard.
-
-        A rank can train if its worker is connected, and neither evaluates nor seeks to a position in its
-        stream.
-        """
+        """Note the `ranks` that are connected and neither evaluate nor seek, and time the others' absence."""
         absent = set(self.rank_of).difference(ranks)
         self._absent_since = {rank: self._absent_since.get(rank, now) for rank in absent}
 
     def note_update(self, applied: Mapping[int, int], now: float) -> None:
-        """Count the mini-batches of one parameter update, to measure the workers' speeds.
-
-        `applied` has their number for each data shard (one worker's part of a stream), by its index. A worker
-        that is only briefly absent counts as having the average speed.
-        """
+        """Count an update's mini-batches by data shard. A briefly absent worker counts as average."""
         average = sum(applied.values()) / len(self.rank_of)
         for index, rank in enumerate(self.rank_of):
             is_excused = rank in self._absent_since and not self._is_overdue(rank, now)
             self._recent[index] += max(applied.get(index, 0), average if is_excused else 0)
 
     def note_position_found(self, index: int, at: float) -> None:
-        """Note when a worker that took over a data shard had loaded its first mini-batch from it.
-
-        The longer that took, the later the next swap of data shards is allowed.
-        """
+        """Note when a new reader had loaded its first mini-batch, which delays the next exchange."""
         if self._seeking is not None and self._seeking[0] == index:
             _, moved_at = self._seeking
             self._next_exchange_at = at + SEEK_PAUSE_FACTOR * (at - moved_at)
             self._seeking = None
 
     def return_to_own_ranks(self) -> None:
-        """Give data shard i back to rank i, for every i.
-
-        This is for when data shards cannot change workers.
-        """
+        """Give data shard i back to rank i, for when data shards cannot change workers."""
         for index in range(len(self.rank_of)):
             self._move(index, index)
 
@@ -146,10 +110,7 @@ class ShardReaders:
     ) -> None:
         """Give the data shards of lost ranks to `live` ones, and even out how many each rank reads.
 
-        `trained` counts the trained mini-batches of each unfinished data shard, `ranks` is the job's number
-        of ranks, and `policy` limits the moves that only even out the load. Unless `at_once`, a lost rank's
-        data shard first waits up to `ABSENCE_SECONDS` for that rank's replacement, provided that every live
-        rank has something to read.
+        They first wait up to `ABSENCE_SECONDS`, unless `at_once` is set or a live rank has nothing to read.
         """
         if not live:
             return
@@ -166,23 +127,14 @@ class ShardReaders:
         self._even_out(trained, load, policy)
 
     def _least_loaded(self, index: int, load: Mapping[int, int], trained: Trained) -> int:
-        """Return the live rank that should take over data shard `index`: one with the fewest data shards.
-
-        `load` has their number for each live rank. Among equals, prefer the rank equal to `index`, then one
-        that can train now, and then the one whose own data shard has the most mini-batches in `trained`.
-        """
+        """Return the live rank with the least `load`, and of those the best one for data shard `index`."""
         lead = {self.rank_of[other]: count for other, count in trained.items()}
         return min(
             load, key=lambda rank: (load[rank], rank != index, rank in self._absent_since, -lead.get(rank, 0))
         )
 
     def _even_out(self, trained: Trained, load: Counter[int], policy: Policy) -> None:
-        """Move unfinished data shards from the ranks that have most to those that have fewest.
-
-        `trained` counts the trained mini-batches of each such data shard. `load`, their number per live rank,
-        is updated. A rank without any data shard, such as one that has just returned, gets one if another has
-        several. Further moves are made only if `policy` allows moves that merely even out the load.
-        """
+        """Move data shards from the ranks that have most to those that have fewest, and update `load`."""
         for taker in sorted(load, key=load.__getitem__):
             while (giver := max(load, key=load.__getitem__)) != taker and load[giver] - load[taker] > 1:
                 if taker in self.rank_of and not policy.allows_balancing:
@@ -194,11 +146,7 @@ class ShardReaders:
                 load[taker] += 1
 
     def slow_shard(self, trained: Trained) -> int | None:
-        """Return the index of the least trained data shard among those whose worker is too slow, or None.
-
-        `trained` counts the trained mini-batches of each unfinished data shard. One qualifies if it lags
-        behind the others both in that total and since data shards last changed workers.
-        """
+        """Return the least trained data shard that lags both in total and since the last move, or None."""
         recent = {index: self._recent[index] for index in trained}
         behind = set(_behind(trained)) & set(_behind(recent))
         return min(sorted(behind), key=trained.__getitem__, default=None)
@@ -206,10 +154,7 @@ class ShardReaders:
     def due_exchange(self, trained: Trained, policy: Policy, now: float) -> Exchange | None:
         """Return two data shards whose workers should swap them now, or None if no swap is worth its cost.
 
-        A fast worker gets the data shard that is furthest behind. The slow worker gets the one that is
-        furthest ahead, so it still serves as a backup worker. `trained` counts the trained mini-batches of
-        each unfinished data shard, and `policy` says whether a swap loses examples and whether the job allows
-        that.
+        The slow worker gets the one that is furthest ahead, so it still serves as a backup worker.
         """
         behind = self.slow_shard(trained)
         if behind is None or self._seeking is not None or now < self._next_exchange_at:
@@ -260,10 +205,7 @@ def is_far_behind(trained: Trained, index: int) -> bool:
 
 
 def _behind(batches: Mapping[int, float], deviations: float = BEHIND_DEVIATIONS) -> list[int]:
-    """Return the data shards whose count of mini-batches is further below the mean than chance explains.
-
-    The gap must exceed `deviations` times the square root of the mean.
-    """
+    """Return the data shards whose count of mini-batches is further below the mean than chance explains."""
     mean = _mean(batches)
     return [index for index, count in batches.items() if mean - count > deviations * math.sqrt(mean)]
 

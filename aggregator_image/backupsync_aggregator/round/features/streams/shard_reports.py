@@ -17,10 +17,7 @@ def _ensure_data_shards(state: State) -> DataShardsState:
 
 
 def on_ready(state: State, worker: WorkerState, event: events.MemberReady) -> None:
-    """Note from a worker's report whether the streamed dataset is split into data shards.
-
-    If so, also note whether this worker can take over the data shard of another.
-    """
+    """Note whether a worker's stream has data shards, and whether it can take over another's."""
     if event.mobility is None:
         return
     state.needs_check = state.needs_check or not state.streams.has_reported_shard
@@ -57,11 +54,7 @@ def _is_reader(shards: DataShardsState, rank: int, shard: DataShard) -> bool:
 
 
 def on_shard_read(state: State, event: events.ShardRead) -> None:
-    """Record which mini-batch of its data shard (part of a stream) a worker has read for its assignment.
-
-    The worker reports that if it has chosen the mini-batch itself. If that is not the expected one, the
-    aggregator corrects its record of how far the data shard was read.
-    """
+    """Record the mini-batch that a worker has chosen from its data shard, and correct the position."""
     worker = state.roster.get(event.member)
     if worker is None:
         return
@@ -81,11 +74,7 @@ def on_shard_read(state: State, event: events.ShardRead) -> None:
 
 
 def on_restored(state: State, event: events.ShardRestored) -> None:
-    """Note whether a worker that loaded a data shard's saved state continued with the same examples.
-
-    A data shard is the part of a streamed dataset that one worker reads. If the examples differ, and the
-    worker had taken it over from another one, record that in the trace.
-    """
+    """Note whether a restore was exact, and record an inexact handover in the trace."""
     worker = state.roster.get(event.member)
     shards = state.streams.shards
     if worker is None or shards is None:
@@ -100,11 +89,7 @@ def on_restored(state: State, event: events.ShardRestored) -> None:
 
 
 def on_commit(state: State, worker: WorkerState, assignment: Assignment, commit: Commit) -> None:
-    """Note that a worker which has sent a gradient is already iterating over that gradient's data shards.
-
-    It then needs no saved state to continue these parts of the streamed dataset. A late gradient shows that
-    too.
-    """
+    """Note that a worker has the data shards of its gradient open, even if that gradient is late."""
     shards = state.streams.shards
     if shards is None:
         return
@@ -128,10 +113,7 @@ def on_exhausted(state: State, worker: WorkerState, assignment: Assignment) -> N
 
 
 def forget(state: State, worker: WorkerState) -> None:
-    """Forget which parts of a stream a leaving worker was reading, and whether it could take over others.
-
-    Its next process may differ in both.
-    """
+    """Forget a leaving worker's open data shards and obstacle, in which its next process may differ."""
     if (shards := state.streams.shards) is not None:
         shards.opened.pop(worker.member, None)
         shards.obstacles.pop(worker.member, None)

@@ -16,8 +16,7 @@ ESTIMATED_POSITIONS: Final = reasons.Remark(
 SHARED: Final = -1
 """Stands for a stream that all workers share, where the index of a data shard is expected."""
 MAX_WAITING_STATES: Final = 8
-"""The most `state_dict`s of a stream that are kept although they lie beyond an unfinished mini-batch, and so
-cannot be used yet. Later ones are ignored."""
+"""The most states that are kept beyond an unfinished mini-batch, where they cannot be used yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,14 +32,11 @@ class SavedShard:
     """A checkpoint's record of how far one data shard (a part of a streamed dataset) has been trained on."""
 
     position: int
-    """The number of the first mini-batch that is still to be trained on in this shard of a streamed dataset.
-    All earlier ones are in an update, or were given up."""
+    """The first mini-batch that is still to be trained on. Earlier ones are applied or given up."""
     state: SavedState | None
-    """The latest `state_dict` of this shard of a streamed dataset from which its first unfinished mini-batch
-    (`position`) can be read; None if no worker has sent one."""
+    """The latest state from which `position` can be read, if a worker has sent one."""
     finished: tuple[int, ...]
-    """The numbers of the mini-batches in this shard of a streamed dataset that are already in an update or
-    were given up, although they come after its first unfinished one (`position`)."""
+    """The later mini-batches that are already applied or given up."""
     trained: int
     """How many mini-batches from this shard of a streamed dataset have been part of an update."""
 
@@ -53,16 +49,13 @@ class SavedStream:
     shards: dict[int, SavedShard] = field(default_factory=dict)
     """The progress in each part (shard) of the streamed dataset, by index."""
     total: int | None = None
-    """The number of parts (shards) into which the streamed dataset is split; None if all workers share the
-    stream."""
+    """The number of data shards; None if all workers share the stream."""
     is_exact: bool | None = None
-    """Whether a shard of the streamed dataset continues with exactly the same examples after its saved
-    `state_dict` is loaded; None until a worker has tried."""
+    """Whether a data shard continues with the same examples after a restore; None until one was tried."""
     passes: int = 1
     """In a job without `epochs`, how many passes over the data shards have begun."""
     starts: dict[int, bytes] | None = field(default_factory=dict)
-    """The hashes of the first examples, by the index of the data shard or under `SHARED`. None if the stream
-    does not begin with the same examples each time."""
+    """The hashes of the first examples, by data shard or under `SHARED`; None if they vary each time."""
     seeds: dict[int, bytes] = field(default_factory=dict)
     """For each of `starts`, the hash of the seeds with which it was read."""
 
@@ -103,10 +96,7 @@ class StreamStarts:
 
 
 class StateHistory:
-    """The saved `state_dict`s of a streamed dataset that are still useful for continuing it.
-
-    It keeps the latest one before the first unfinished mini-batch, and a few after that mini-batch.
-    """
+    """A stream's latest state before the first unfinished mini-batch, and a few after that."""
 
     def __init__(self, saved: SavedState | None = None) -> None:
         self._states = [] if saved is None else [saved]
@@ -117,10 +107,7 @@ class StateHistory:
         return max(usable, key=lambda state: state.first, default=None)
 
     def add(self, new: SavedState, position: int) -> None:
-        """Store a stream's `state_dict`, and discard those that are no longer useful.
-
-        `position` is the first mini-batch that may still have to be read.
-        """
+        """Store a state, and discard useless ones; `position` is the first mini-batch that may be read."""
         self._states = [new, *(state for state in self._states if state.first != new.first)]
         latest = self.before(position)
         waiting = [state for state in self._states if state.first > position]

@@ -120,10 +120,7 @@ def _first_unfinished(state: State) -> int:
 
 
 def saved(state: State, given_up: GivenUp) -> SavedStream:
-    """Return the states and positions of a streamed dataset for a checkpoint.
-
-    `given_up` has the mini-batches that were left out since the last update, which a resumed job tries again.
-    """
+    """Return a stream's states and positions for a checkpoint. A resumed job retries the `given_up`."""
     shards = state.streams.shards
     starts = copy(state.streams.starts.digests)
     seeds = dict(state.streams.starts.seeds)
@@ -154,10 +151,7 @@ def position_loss(state: State) -> str:
 
 
 def start_for(state: State, worker: WorkerState, assignment: Assignment) -> bytes | None:
-    """Return the saved state from which a newly joined worker should continue a shared stream.
-
-    Return None if there is no such state, or the worker has already sent a gradient since it joined.
-    """
+    """Return the state from which a worker that has just joined should continue a shared stream."""
     if not state.batching.streamed or worker.has_computed or assignment.data_shards:
         return None
     shared = state.streams.shared.before(_first_unfinished(state))
