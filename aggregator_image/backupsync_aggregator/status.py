@@ -71,9 +71,7 @@ class RunWarnings:
     def refresh(
         self, round_: AnyRound, now: float, settings: LiveSettings | None, *, over: bool
     ) -> tuple[Remark, ...]:
-        """Return the status's warnings, and log each kind once. If the job is `over`, its counts
-        are final.
-        """
+        """Return the status's warnings, and log each kind once. Once it is `over`, counts are final."""
         if settings is not None and settings.checkpoint_intervals is not None:
             self._manifest = _with_intervals(self._manifest, settings.checkpoint_intervals)
         if not over:
