@@ -14,11 +14,18 @@ from backupsync.markdown import markdown_table
 
 ROOT: Final = Path(__file__).parents[1]
 CRD: Final = ROOT / "charts" / "backupsync" / "files" / "crd.yaml"
+FRAME: Final = ROOT / "charts" / "crd-frame.yaml"
 PAGE: Final = ROOT / "docs" / "reference" / "api.md"
 _TITLE: Final = """# The BackupSyncJob API
 
 The fields of `spec` are described in [the manifest](manifest.md), and are the same locally and on a cluster;
 `kubectl explain bsj.spec --recursive` shows them, too. This page covers the Kubernetes-specific parts."""
+_RULES: Final = """## What the API server refuses
+
+The API server checks the types and bounds of [the manifest](manifest.md), [which features
+combine](features.md), [which fields can be
+edited](../advanced/kubernetes.md#what-can-be-changed-while-it-runs), and that a job has [enough workers for
+the threshold rule](threshold-rule.md#guards-of-this-rule). It also enforces these rules."""
 _KINDS: Final = {"integer": "whole number", "boolean": "true or false", "string": "text"}
 
 Schema = dict[str, Any]
@@ -34,9 +41,8 @@ def page(crd: Schema) -> str:
         _names(crd, version),
         "## Columns of `kubectl get`",
         _columns(version),
-        "## What the API server refuses\n\n"
-        "In addition to checking types, bounds and allowed values, the API server enforces these rules.",
-        markdown_table(("field", "message"), dict.fromkeys(_rules(schema, ""))),
+        _RULES,
+        markdown_table(("field", "message"), _other_rules(schema)),
         *_sections("status", schema["properties"]["status"]),
     ]
     return "\n\n".join(sections) + "\n"
@@ -66,9 +72,18 @@ def _columns(version: Schema) -> str:
     return markdown_table(("column", "source", "description"), rows)
 
 
+def _other_rules(schema: Schema) -> list[tuple[str, str]]:
+    """Return a table row for each handwritten rule. Other pages describe the generated ones."""
+    (frame,) = yaml.safe_load(FRAME.read_text(encoding="utf-8"))["spec"]["versions"]
+    handwritten = {message for _, message in _rules(frame["schema"]["openAPIV3Schema"], "")}
+    return [(field, message) for field, message in _rules(schema, "") if message in handwritten]
+
+
 def _rules(schema: Schema, path: str) -> Iterator[tuple[str, str]]:
-    """Yield a table row for every validation rule of a schema, recursively."""
+    """Yield a table row for every validation rule of a schema that is not about edits, recursively."""
     for rule in schema.get("x-kubernetes-validations", []):
+        if "oldSelf" in rule["rule"]:
+            continue
         where = (path + rule.get("fieldPath", "")).lstrip(".")
         yield f"`{where}`" if where else "", rule["message"]
     for name, inside in schema.get("properties", {}).items():

@@ -47,6 +47,8 @@ _COMMON_FIELDS: Final = {
 }
 """The commonly used fields of large sections of the manifest, which its reference page lists before the
 others."""
+_PREFERRED_PATHS: Final = {"OptimizerSpec": "`spec.training.optimizer`"}
+"""Where a model that occurs several times is described, if not at its first path."""
 _MANIFEST: Final = """# The manifest
 
 `backupsync run` and `backupsync validate` read this file. Fields are camelCase. Unknown fields are rejected
@@ -81,7 +83,7 @@ def model_sections(root: type[BaseModel]) -> Iterator[str]:
     """
     schema = root.model_json_schema(by_alias=True)
     definitions = schema.get("$defs", {})
-    yield from _section("The document", schema, definitions)
+    yield from _section("The document", schema, definitions, dict(_PREFERRED_PATHS))
 
 
 def struct_sections(module: ModuleType) -> Iterator[str]:
@@ -109,13 +111,20 @@ def _page(head: str, sections: Iterator[str]) -> str:
     return banner + head.strip() + "\n\n" + "\n".join(sections)
 
 
-def _section(path: str, schema: Schema, definitions: dict[str, Schema]) -> Iterator[str]:
+def _section(
+    path: str, schema: Schema, definitions: dict[str, Schema], described: dict[str, str]
+) -> Iterator[str]:
+    """Yield the sections of a model. `described` has the one path at which each model is described."""
+    first_path = described.setdefault(schema["title"], path)
+    if first_path != path:
+        yield f"## {path}\n\nIt has the same fields as {first_path}.\n"
+        return
     required = schema.get("required", [])
     rows = []
-    inner = []
+    inner = {}
     common = _COMMON_FIELDS.get(path, ())
     for name, field in schema.get("properties", {}).items():
-        inner += [(name, child) for child in _children(field, definitions)]
+        inner[name] = _children(field, definitions)
         if "const" in field and name == "kind" and "apiVersion" not in schema["properties"]:
             continue  # already in the heading
         if name not in common:
@@ -127,10 +136,33 @@ def _section(path: str, schema: Schema, definitions: dict[str, Schema]) -> Itera
         first = (_row(name, _below(schema, name, definitions), definitions) for name in common)
         text += f"\n\n{markdown_table(_HEADINGS, first)}\n\nRarely needed:"
     yield f"## {path}\n\n{text}\n\n{markdown_table(_HEADINGS, rows)}\n"
-    for name, child in inner:
+    for name, children in inner.items():
         below = name if path == "The document" else f"{path.strip('`')}.{name}"
-        title = f"`{below}`" + (f", `kind: {_kind(child)}`" if _kind(child) else "")
-        yield from _section(title, child, definitions)
+        if len(children) > 1:
+            yield from _kind_sections(below, children, definitions, described)
+        elif children:
+            yield from _section(f"`{below}`", children[0], definitions, described)
+
+
+def _kind_sections(
+    path: str, kinds: list[Schema], definitions: dict[str, Schema], described: dict[str, str]
+) -> Iterator[str]:
+    """Yield a section on the fields that all kinds share, and one on the other fields of each kind."""
+    shared = {
+        name: field
+        for name, field in kinds[0]["properties"].items()
+        if name != "kind" and all(name in kind["properties"] for kind in kinds)
+    }
+    section = {
+        "title": path,
+        "description": "Every kind has these fields, unless its own table describes one differently.",
+        "properties": shared,
+    }
+    yield from _section(f"`{path}`", section, definitions, described)
+    for kind in kinds:
+        own = {name: field for name, field in kind["properties"].items() if field != shared.get(name)}
+        title = f"`{path}`, `kind: {kind['properties']['kind']['const']}`"
+        yield from _section(title, kind | {"properties": own}, definitions, described)
 
 
 def _row(name: str, field: Schema, definitions: dict[str, Schema], *, required: bool = False) -> _Row:
@@ -154,11 +186,6 @@ def _children(field: Schema, definitions: dict[str, Schema]) -> list[Schema]:
     parts: list[Schema] = [field[key] for key in ("items",) if key in field]
     parts += [part for key in ("allOf", "anyOf", "oneOf") for part in field.get(key, [])]
     return [child for part in parts for child in _children(part, definitions)]
-
-
-def _kind(schema: Schema) -> str | None:
-    kind = schema.get("properties", {}).get("kind", {}).get("const")
-    return kind if kind != "BackupSyncJob" else None
 
 
 def _resolve(field: Schema, definitions: dict[str, Schema]) -> Schema:
@@ -211,7 +238,8 @@ def _struct_rows(node: ast.ClassDef) -> Iterator[_Row]:
         description = str(doc.value) if isinstance(doc, ast.Constant) else ""
         default = f"`{ast.unparse(statement.value)}`" if statement.value else "always"
         default = re.sub(r"`[\w.]*field\(default_factory=(dict|list|set)\)`", "empty", default)
-        kind = ast.unparse(statement.annotation).replace("reasons.Reason", "str")
+        default = default.replace("`UNSET`", "omitted")
+        kind = ast.unparse(statement.annotation).replace("reasons.Reason", "str").removesuffix(" | UnsetType")
         yield f"`{ast.unparse(statement.target)}`", kind, default, description
 
 

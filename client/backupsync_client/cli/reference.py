@@ -40,7 +40,7 @@ For the rest, you must select a backend:
 
 | option | selects |
 |---|---|
-| `--local`, optionally with `--state-dir` | the jobs that `backupsync run` started on this machine |
+| `--local`, optionally with `--state-dir DIRECTORY` | the jobs that `backupsync run` started on this machine |
 | `--cluster`, `--context CONTEXT`, `--kubeconfig FILE` or `-n NAMESPACE` | the jobs on that cluster |
 | `BACKUPSYNC_TARGET=cluster` or `=local` in the environment | that backend, unless an option overrides it |
 
@@ -58,7 +58,7 @@ and the namespace on stderr.
 | several files in `$KUBECONFIG` | the first that sets the current context, or defines a name, wins |
 | namespace | `-n`, then the context's, then the pod's, then `default` |
 | credentials | certificate, token, password, exec plugin or `oidc` provider; sent only over HTTPS |
-| impersonation | `--as`, `--as-group` and `--as-uid` each override their field in the kubeconfig |
+| impersonation | `--as USER`, `--as-group GROUP` and `--as-uid UID` override the kubeconfig |
 | proxy | `proxy-url`, then `$HTTPS_PROXY` with `$NO_PROXY`; HTTP, HTTPS or SOCKS5, optionally with a login |
 
 Any other auth provider, and any unknown field of the selected cluster or user, is an error. kubectl's
@@ -160,6 +160,16 @@ _CALLED: Final = (
     "attach", "__iter__", "batch", "push", "log", "finish", "args", "seed", "rank", "process", "processes",
     "device", "exit_code", "succeeded",
 )  # fmt: skip
+_STATUS_PATHS: Final = {
+    status_fields.Workers: "status.workers",
+    status_fields.Aggregator: "status.aggregator",
+    status_fields.Member: "status.ranks[]",
+    status_fields.Shard: "status.shards[]",
+    status_fields.Progress: "status.progress",
+    status_fields.Hang: "status.progress.hang",
+    status_fields.JobTime: "status.jobTime",
+    status_fields.AppliedRule: "status.stragglerRule",
+}
 _SIGNATURE_WIDTH: Final = 80
 _HEADINGS: Final = ("argument or option", "default", "description")
 
@@ -274,7 +284,7 @@ def pages() -> dict[str, str]:
             *_errors(),
             *struct_sections(job_types),
             *struct_sections(types),
-            *struct_sections(status_fields),
+            *_status_types(),
         ]
     )
     return {
@@ -282,6 +292,19 @@ def pages() -> dict[str, str]:
         "program.md": _GENERATED + "\n".join([_PROGRAM, *_program(), *_running()]),
         "python-client.md": _GENERATED + python,
     }
+
+
+def _status_types() -> Iterator[str]:
+    yield "## The parts of a job's status\n\nThe Kubernetes API describes these attributes, in camelCase.\n"
+    rows = (
+        (
+            f"`{kind.__name__}`",
+            f"[`{path}`](api.md#{re.sub('[^a-z]', '', path.lower())})",
+            ", ".join(f"`{name}`" for name in kind.__struct_fields__),
+        )
+        for kind, path in _STATUS_PATHS.items()
+    )
+    yield markdown_table(("type", "field", "attributes"), rows) + "\n"
 
 
 def _running() -> Iterator[str]:
@@ -293,14 +316,21 @@ def _running() -> Iterator[str]:
 
 def _commands() -> Iterator[str]:
     group: Any = typer.main.get_command(app)
+    rows_of_run = [_row(p) for p in group.commands["run"].params]
     for name, command in group.commands.items():
         arguments = [p for p in command.params if p.param_type_name == "argument"]
         usage = " ".join(["backupsync", name, "[OPTIONS]", *map(spelling, arguments)])
         options = [p for p in command.params if p.param_type_name == "option"]
         backend_options = [p for p in options if p.rich_help_panel == PANEL]
         rows = [_row(p) for p in [*arguments, *options] if p not in backend_options]
+        repeated = [row for row in rows if name == "submit" and row in rows_of_run]
+        rows = [row for row in rows if row not in repeated]
         table = f"\n{markdown_table(_HEADINGS, rows)}\n" if rows else ""
-        spellings = ", ".join(f"`{spelling(p)}`" for p in backend_options)
+        if repeated:
+            table += (
+                f"\nThese are as for [`run`](#backupsync-run): {', '.join(row[0] for row in repeated)}.\n"
+            )
+        spellings = ", ".join(f"`{p.opts[-1]}`" for p in backend_options)
         backend_line = f"\nBackend options: {spellings}.\n" if backend_options else ""
         text = _flags_as_code(inspect.cleandoc(command.help))
         yield f"## `backupsync {name}`\n\n```text\n{usage}\n```\n\n{text}\n{table}{backend_line}"
