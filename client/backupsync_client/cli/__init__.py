@@ -87,10 +87,7 @@ def _shorten_startup() -> None:
 
 
 def _begin_to_import_torch() -> None:
-    """Start the fork server, the process from which a local job's processes are forked.
-
-    It imports torch in the background while this process reads the manifest.
-    """
+    """Start the forkserver, which imports torch while this process reads the manifest."""
     from backupsync_client.local.forkserver import start_forkserver  # noqa: PLC0415 -- late
 
     start_forkserver()

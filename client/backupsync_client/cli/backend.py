@@ -65,10 +65,7 @@ class LogOptions(Struct, frozen=True):
 
 
 class Backend(Protocol):
-    """What the commands can do with jobs, either on this machine or on a Kubernetes cluster.
-
-    On failure, each method raises BackupSyncError with a suggested fix.
-    """
+    """What the commands can do with jobs, locally or on a cluster. Failures raise BackupSyncError."""
 
     def list(self, *, all_namespaces: bool) -> CommandResult:
         """List the jobs."""
@@ -83,10 +80,7 @@ class Backend(Protocol):
         """Return all details of a job's state, as the result of `backupsync explain -o json`."""
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
-        """Return the lines that `backupsync explain` prints about a job.
-
-        With `everything` (`--all`), they include normal conditions and earlier decisions.
-        """
+        """Return the lines that `backupsync explain` prints about a job."""
 
     def print_logs(self, job: str, choice: LogOptions, output: Output) -> None:
         """Print or stream a job's logs."""
@@ -98,10 +92,7 @@ class Backend(Protocol):
         """Measure step times and gradient noise from the job's trace (its log of gradients and updates)."""
 
     def trace(self, job: str) -> AbstractContextManager[tuple[Path, bool]]:
-        """Provide the job's trace (its log of gradients and updates) as a local file.
-
-        The context manager yields the file's path, and whether the job is still running.
-        """
+        """Provide the job's trace as a local file, and whether the job is still running."""
 
     def is_starting(self, job: str) -> bool:
         """Whether the job is still waiting to start training."""
@@ -117,13 +108,7 @@ class Backend(Protocol):
         overwrite: bool,
         image: str | None,
     ) -> Sequence[Path]:
-        """Write a job's model to the directory `out`, and return the files.
-
-        `averaged` adds the moving average of the weights, and `best` selects the model with the best
-        evaluation. `image` overrides the image of the pod that reads the checkpoint volume (cluster only).
-        Unless `iteration` chooses a checkpoint, this warns if the model is untrained or outdated. Only
-        `overwrite` replaces another run's files.
-        """
+        """Write a job's model to the directory `out` as `get-model` does, and return the files."""
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
         """Change a job's number of workers, of backup workers, or both. None leaves a number as it is."""
@@ -134,12 +119,7 @@ class Backend(Protocol):
     def delete(
         self, job: str, *, checkpoints: bool, all_runs: bool, wait: bool, timeout: float | None
     ) -> CommandResult:
-        """Delete a job, and with `checkpoints` also its checkpoints and models.
-
-        On a cluster, files in an object store are always kept, and `wait` blocks until the job and its pods
-        are gone, for at most `timeout` seconds (None for no limit). Other runs on the job's volume are
-        deleted only with `all_runs`.
-        """
+        """Delete a job as `backupsync delete` does."""
 
 
 def explain_result(job: str, lines: list[str]) -> CommandResult:
@@ -158,11 +138,7 @@ def metrics_result(targets: list[dict[str, Any]]) -> CommandResult:
 
 
 def describe_suspension(job: str, flags: str, *, before: bool, wanted: bool, refusal: str) -> str:
-    """Return the message for a change of `spec.runPolicy.suspend` from `before` to `wanted`.
-
-    `flags` are the options with which the suggested `backupsync resume` command finds the job. `refusal`
-    says why the job is expected to train on, if it is.
-    """
+    """Return the message for a change of `suspend`; `refusal` is why the job will train on, if it will."""
     if wanted and refusal:
         return f"refuses to be suspended once it has trained ({reasons.SUSPEND_REFUSED}): {refusal}"
     if wanted:

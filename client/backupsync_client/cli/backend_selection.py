@@ -85,29 +85,19 @@ AsUidOption = Annotated[
 
 
 def with_backend(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
-    """Decorate a command with options such as `--local` and `--context`, which say where its jobs run.
-
-    The command's first argument is then a `Backend`, its access to local jobs or to a cluster. The user must
-    choose, with an option or with $BACKUPSYNC_TARGET.
-    """
+    """Give a command the backend that an option or $BACKUPSYNC_TARGET must choose."""
     return _with_options(command, select_backend)
 
 
 def with_local_default(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
-    """Decorate a read-only command with the options that choose between local jobs and a cluster.
-
-    The command's first argument is then a `Backend`, its access to those jobs. Unless the user chooses, they
-    are the local ones.
-    """
+    """Like `with_backend`, for a read-only command whose jobs are local by default."""
     return _with_options(command, partial(select_backend, fallback="local"))
 
 
 def with_cluster_default(command: Callable[Concatenate[Backend, P], None]) -> Callable[..., None]:
-    """Decorate a command with the options that choose between local jobs and a cluster.
+    """Like `with_backend`, with the cluster as the default whatever $BACKUPSYNC_TARGET is.
 
-    The command's first argument is then a `Backend`, its access to those jobs. They are the cluster's unless
-    an option says otherwise, whatever $BACKUPSYNC_TARGET is. If the command fails and no such option was
-    given, the error mentions any local job with the same name.
+    If the command fails on that default, the error mentions any local job with the same name.
     """
     call = _with_options(command, partial(select_backend, fallback="cluster", environment={}))
 
@@ -129,10 +119,7 @@ def with_cluster_default(command: Callable[Concatenate[Backend, P], None]) -> Ca
 
 
 def with_cluster(command: Callable[Concatenate[ClusterBackend, P], None]) -> Callable[..., None]:
-    """Decorate a command that works only on a cluster with options such as `--context` and `--namespace`.
-
-    The command's first argument is then a `ClusterBackend`, its access to that cluster's jobs.
-    """
+    """Like `with_backend`, for a command that works only on a cluster."""
     return _with_options(command, _cluster)
 
 
@@ -150,11 +137,7 @@ def select_backend(
     fallback: str = "",
     environment: Mapping[str, str] = os.environ,
 ) -> Backend:
-    """Return the object through which a command reaches local jobs or a cluster, as its options choose.
-
-    Without such options, $BACKUPSYNC_TARGET decides, and then `fallback` ("local" or "cluster"). Raises
-    BackupSyncError if the options conflict, or if nothing chooses.
-    """
+    """Return the backend that the options choose, or else $BACKUPSYNC_TARGET, or else `fallback`."""
     remote = _cluster(cluster, context, kubeconfig, namespace, as_user, as_group, as_uid)
     cluster_flags = ["--cluster"] if cluster else remote.arguments
     if cluster_flags and (local or state_dir is not None):

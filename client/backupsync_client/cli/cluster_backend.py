@@ -50,10 +50,7 @@ class ClusterBackend(Struct, frozen=True):
     as_uid: str | None = None
 
     def client(self, *, announce: bool = False) -> "Client":
-        """Create a client. Raises BackupSyncError if the kubeconfig is unusable.
-
-        A command that changes something passes `announce`, which prints the context and the namespace first.
-        """
+        """Create a client. A command that changes something must `announce` its context and namespace."""
         from backupsync_client.cluster import Client  # noqa: PLC0415
 
         client = Client(**asdict(self))
@@ -107,10 +104,7 @@ class ClusterBackend(Struct, frozen=True):
             return explain_result(job, [*client.explain(job)])
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
-        """Return the lines that `backupsync explain` prints about a job.
-
-        With `everything` (`--all`), they include normal conditions and earlier decisions.
-        """
+        """Return the lines that `backupsync explain` prints about a job."""
         with self.client() as client:
             return client.describe(job, everything=everything, flags=self.flags)
 
@@ -131,10 +125,7 @@ class ClusterBackend(Struct, frozen=True):
 
     @contextmanager
     def trace(self, job: str) -> Iterator[tuple[Path, bool]]:
-        """Download the job's trace to a temporary file.
-
-        Yields its path, and whether the job is unfinished.
-        """
+        """Download the job's trace to a temporary file, and yield it and whether the job is unfinished."""
         with self.client() as client, tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
             is_running = not client.get(job).finished
             file = Path(folder, "trace")
@@ -157,12 +148,7 @@ class ClusterBackend(Struct, frozen=True):
         overwrite: bool,
         image: str | None,
     ) -> Sequence[Path]:
-        """Download a job's model to the directory `out`, and return the files.
-
-        `averaged` adds the moving average of the weights, and `best` selects the model with the best
-        evaluation. `image` is for the temporary pod that reads the checkpoint volume if the aggregator is not
-        running, and defaults to the aggregator's.
-        """
+        """Download a job's model to the directory `out`, and return the files."""
         with self.client() as client:
             files = client.get_model(
                 job,
@@ -202,12 +188,7 @@ class ClusterBackend(Struct, frozen=True):
     def delete(
         self, job: str, *, checkpoints: bool, all_runs: bool, wait: bool, timeout: float | None
     ) -> CommandResult:
-        """Delete the job, and return a result that says where any checkpoints remain.
-
-        Kubernetes garbage-collects its pods. `checkpoints` also deletes the checkpoint volume, but nothing in
-        an object store. `wait` waits until the job and its pods are gone, for at most `timeout` seconds
-        unless that is None.
-        """
+        """Delete the job, and return a result that says where any checkpoints remain."""
         with self.client(announce=True) as client:
             path = ""
             with suppress(NotFound):  # only its volume may remain

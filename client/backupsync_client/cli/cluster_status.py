@@ -36,8 +36,7 @@ from backupsync_client.status_view import (
 )
 
 ENDED: Final = 1
-"""The command's exit code if a job has failed, or can no longer reach the state that the command waits
-for."""
+"""The exit code if a job has failed, or can no longer reach the state that the command waits for."""
 _POLL_SECONDS: Final = 1.0
 _MAX_LINE_INTERVAL_SECONDS: Final = 2.0
 _FORBIDDEN_SECONDS: Final = 30.0
@@ -145,10 +144,7 @@ def _show(job: Job, display: Display) -> None:
 
 
 class _EventFeed:
-    """Shows a followed job's events and its pods' warnings, each only once.
-
-    A user who may not list events sees none.
-    """
+    """Shows a followed job's events and its pods' warnings once each, if the user may list them."""
 
     def __init__(self) -> None:
         self._shown: set[tuple[str, str, str]] = set()
@@ -170,11 +166,8 @@ class _EventFeed:
 
 
 def _is_relevant(event: Event) -> bool:
-    """Whether to show an event while following a job: it is about the job itself, or is a warning.
-
-    Failed startup probes are not shown, nor is another probe that has failed only once. Probes normally fail
-    while a pod starts, and once while it exits.
-    """
+    """Whether to show an event while following a job: it is about the job itself, or is a warning."""
+    # Probes normally fail while a pod starts, and once while it exits.
     if event.reason == "Unhealthy" and (event.message.startswith("Startup probe") or event.count < 2):
         return False
     return event.kind == "Warning" or event.object.startswith("BackupSyncJob/")

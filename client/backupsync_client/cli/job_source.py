@@ -71,10 +71,7 @@ class JobSource(NamedTuple):
 
     @property
     def manifest(self) -> Path:
-        """The manifest's path. A script has no manifest file, so its file name is used, without a directory.
-
-        Paths in a script's job are therefore relative to the working directory.
-        """
+        """The manifest's path. A script has only its name, so that paths start at the working directory."""
         return Path(self.file.name) if self.is_script else self.file
 
     @property
@@ -90,10 +87,7 @@ class JobSource(NamedTuple):
         return f"{options} {shlex.join(words)}".lstrip()
 
     def text(self, **sections: Any) -> str:
-        """Return the job's manifest as YAML, before `--set` and the other overrides are applied.
-
-        For a script, a manifest in DDP mode is generated, and `sections` are added to its `spec`.
-        """
+        """Return the manifest before any override. A script's is generated, with `sections` in its spec."""
         if not self.is_script:
             return read_text(self.file, ManifestError)
         kind = "module" if self.is_module else "script"
@@ -212,11 +206,7 @@ class JobOptions(NamedTuple):
     ] = None
 
     def source(self, processes: int | None = None) -> JobSource:
-        """Combine these options into a JobSource: the manifest or script, with the overrides of its fields.
-
-        `processes` is the number of processes per worker, if given. Raises BackupSyncError if options
-        conflict.
-        """
+        """Return the manifest or script with its overrides. Raises BackupSyncError if options conflict."""
         file = self.file
         source = JobSource(file, self.arguments or [], self._changes(processes), self.module, self.env or ())
         if source.argv and not source.is_script:

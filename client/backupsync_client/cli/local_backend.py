@@ -76,12 +76,7 @@ def print_local_logs(directory: JobDirectory, choice: LogOptions, output: Output
 def _log_file(
     directory: JobDirectory, role: Role, index: int | None, attempt: int | None = None, previous: bool = False
 ) -> Path:
-    """Return the log file of one process of a local job. Raises BackupSyncError if there is none.
-
-    `index` is a worker's rank or a shard's index, and None for other roles. The default is the latest log,
-    and `previous` selects the one before it. `attempt` selects a generation of the process, which counts its
-    replacements from 1.
-    """
+    """Return a process's latest log, or the `previous`, or that of `attempt`. Raises BackupSyncError."""
     stem = f"{role}-" if index is None else f"{role}-{index}-"
     pattern = f"{stem}*.log" if attempt is None else f"{stem}{attempt}[-.]*"
     logs = sorted(directory.logs.glob(pattern), key=lambda path: path.stat().st_mtime_ns)
@@ -107,11 +102,7 @@ def _log_file(
 
 
 def _without_replacements(directory: JobDirectory, rank: int, logs: list[Path]) -> list[Path]:
-    """Remove from a DDP worker's `logs` those of replacements that have not taken over from it.
-
-    Such a replacement is still waiting, or was cancelled. The logs of other kinds of job are returned
-    unchanged.
-    """
+    """Remove from a DDP worker's `logs` those of replacements that are waiting or were cancelled."""
     current = [member.attempt for member in directory.read_status().members if member.rank == rank]
     if not current or not directory.read_job().spec.is_ddp:
         return logs
@@ -198,10 +189,7 @@ class LocalBackend(Struct, frozen=True):
         return directory
 
     def list(self, *, all_namespaces: bool) -> CommandResult:
-        """List the jobs in the local state directory.
-
-        Raises BackupSyncError for `all_namespaces`, because local jobs have no namespace.
-        """
+        """List the jobs in the local state directory."""
         if all_namespaces:
             raise BackupSyncError(
                 "--all-namespaces and --local are mutually exclusive: local jobs have no namespace"
@@ -254,10 +242,7 @@ class LocalBackend(Struct, frozen=True):
         return explain_result(job, detail_lines(self._details(job)))
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
-        """Return the lines that `backupsync explain` prints about a job.
-
-        With `everything` (`--all`), they include normal conditions and earlier decisions.
-        """
+        """Return the lines that `backupsync explain` prints about a job."""
         return explain(self._details(job), everything=everything)
 
     def _details(self, job: str) -> JobDetails:
@@ -279,10 +264,7 @@ class LocalBackend(Struct, frozen=True):
 
     @contextmanager
     def trace(self, job: str) -> Iterator[tuple[Path, bool]]:
-        """Provide, as a context manager, the path of the job's trace file and whether the job is running.
-
-        Raises BackupSyncError if the job has no trace.
-        """
+        """Provide the path of the job's trace, and whether the job is running."""
         directory = self.job(job)
         is_running = directory.lock.holder() is not None
         if not exists(directory.trace_file):
@@ -308,13 +290,7 @@ class LocalBackend(Struct, frozen=True):
         overwrite: bool,
         image: str | None,
     ) -> Sequence[Path]:
-        """Copy the job's model from its checkpoint directory or object store to `out`; return the files.
-
-        It is the final model, or the latest checkpoint's until training has finished. `best` selects the one
-        with the best evaluation instead, and `averaged` also copies the moving average (EMA), if there is
-        one. Raises BackupSyncError if `image` is given, which applies only to a cluster, or if the script
-        saves its own model.
-        """
+        """Copy the job's model from its checkpoint directory or object store to `out`; return the files."""
         if image is not None:
             raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
         directory = self.job(job)
@@ -383,11 +359,7 @@ class LocalBackend(Struct, frozen=True):
         wait: bool,  # noqa: ARG002
         timeout: float | None,  # noqa: ARG002
     ) -> CommandResult:
-        """Delete a stopped job's state and, with `checkpoints`, its checkpoints.
-
-        `checkpoint.retention: Delete` deletes them too. Deletion is immediate, so `wait` and `timeout` are
-        ignored. So is `all_runs`, since a local checkpoint directory holds one run.
-        """
+        """Delete a stopped job. That is immediate, and a local checkpoint directory holds only one run."""
         path = delete(self.job(job), checkpoints)
         return delete_result(job, str(path or ""))
 
@@ -428,12 +400,7 @@ def edit_spec(directory: JobDirectory, section: str, values: dict[str, Any]) -> 
 
 
 def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
-    """Delete a stopped local job's state and, with `checkpoints`, its checkpoints.
-
-    `checkpoint.retention: Delete` deletes them too. Returns their location if they are kept, or else None.
-    Raises BackupSyncError if the job is running, or if files that must be kept are inside its state
-    directory.
-    """
+    """Delete a stopped job's state, and return the location of its checkpoints if they are kept."""
     name = directory.name
     pid = directory.lock.holder()
     if pid is not None:
@@ -471,10 +438,7 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
 
 
 def metrics_targets(directory: JobDirectory) -> list[dict[str, Any]]:
-    """Return the /metrics endpoints of a job's aggregator and workers as Prometheus file_sd targets.
-
-    Raises BackupSyncError if the job is not running.
-    """
+    """Return the /metrics endpoints of a running job's processes as Prometheus file_sd targets."""
     if directory.lock.holder() is None:
         raise BackupSyncError(f"job {directory.name}: is not running, so no metrics are served")
     current = directory.read_status()

@@ -76,10 +76,7 @@ StateDir = Annotated[
 def parse_overrides(
     settings: list[str] | None, name: str | None, implied: Sequence[Override] = ()
 ) -> Overrides:
-    """Parse `--set` and `--name` into overrides of a manifest, and warn if one replaces an earlier value.
-
-    `implied` has the overrides from other options, such as `--workers`. They are applied first.
-    """
+    """Parse `--set` and `--name`, after the `implied` overrides, and warn if one replaces another."""
     overrides = (*implied, *Overrides.parse(settings, name).settings)
     for earlier, later in combinations(overrides, 2):
         if earlier.path[: len(later.path)] == later.path and earlier.value not in (None, later.value):
@@ -101,11 +98,7 @@ def options_of(build: Callable[..., object]) -> dict[str, inspect.Parameter]:
 def option_group(
     name: str, build: Callable[..., object]
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return a decorator that adds a reusable group of options to a Typer command.
-
-    The options are the annotated parameters of `build`. They replace the command's parameter `name`, which
-    receives what `build` returns for their values.
-    """
+    """Replace a command's parameter `name` by the options of `build`, whose result it then receives."""
     options = options_of(build)
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:

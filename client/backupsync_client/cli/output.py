@@ -70,10 +70,7 @@ def _error_text(message: str) -> Text:
 
 
 def show_problems(console: Console, error: DocumentError) -> None:
-    """Print the first validation problems of a document, such as a manifest.
-
-    Several problems on a terminal are shown as a table. Otherwise each gets one line.
-    """
+    """Print a document's first problems: several on a terminal as a table, and otherwise as lines."""
     count = len(error.problems)
     listed = error.problems[:LISTED_PROBLEMS]
     summary = f"{count:,} problem{'s' * (count > 1)}"
@@ -131,10 +128,7 @@ def event_to_json(event: Event) -> dict[str, Any]:
 
 @contextmanager
 def show_progress(what: str) -> Iterator[Callable[[float], None]]:
-    """Yield a callback that takes the completed fraction of the task named `what`, and shows it on stderr.
-
-    A terminal's line is updated in place. Otherwise a line is printed every few seconds.
-    """
+    """Yield a callback that takes the completed fraction of the task `what`, and shows it on stderr."""
     console = LiteralConsole(stderr=True)
     if console.is_terminal:
         with console.status(f"{what} …") as status:

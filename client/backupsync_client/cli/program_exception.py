@@ -8,11 +8,7 @@ from backupsync.runtime.patches import Patch
 
 
 class ProgramRaised(Exception):  # noqa: N818 -- what happened
-    """Wraps an exception that the user's program raised under `backupsync run --debug`.
-
-    The wrapper gets it past Typer's exception handlers, which would take an EOFError for the end of the
-    user's input. The command's entry point then raises the original again.
-    """
+    """Gets a debugged program's exception past Typer, which would take an EOFError for the user's."""
 
     def __init__(self, error: Exception) -> None:
         super().__init__(error)

@@ -32,8 +32,7 @@ _SEPARATORS: Final = {
     "no-binary": ",",
     "only-binary": ",",
 }
-"""pip's repeatable options, each with the character that separates its values in the equivalent PIP_*
-environment variable."""
+"""pip's repeatable options, each with the separator of its values in the PIP_* variable."""
 _DISTRIBUTIONS: Final = (".whl", ".tar.gz", ".zip")
 _OPTION: Final = re.compile(r"(?:--([\w-]+)=?|-(\w))\s*(.*)")
 _HASH: Final = re.compile(r"\s+--hash[= ]\S+|^--require-hashes$")
@@ -78,17 +77,11 @@ class Requirements:
                     )
 
     def with_upload(self, package: str) -> str:
-        """Return a pip requirement, with the path of a local wheel or archive rewritten for the pod.
-
-        Such a file is added to `uploads` if it is below the current directory. Anything else is unchanged.
-        """
+        """Return a requirement with the pod's path for a local wheel or archive, which is uploaded."""
         return self._upload(Path(package), package) if package.endswith(_DISTRIBUTIONS) else package
 
     def check_uploaded(self, project: Project) -> None:
-        """Raise BackupSyncError if a local package would have no pyproject.toml or setup.py in the pod.
-
-        `project` has the files that are uploaded.
-        """
+        """Raise BackupSyncError if a local package would have no pyproject.toml or setup.py in the pod."""
         uploaded = {file.path for file in project.files}
         for path in self.directories:
             if uploaded.isdisjoint((path / name).as_posix() for name in ("pyproject.toml", "setup.py")):
@@ -163,11 +156,7 @@ class Requirements:
         self.packages.append(line)
 
     def _upload(self, path: Path, written: str) -> str:
-        """Upload a file, or the distributions in a directory, and return the path by which the pod finds it.
-
-        For a URL, or a path that is missing or outside the current directory, nothing is uploaded and
-        `written`, the user's own spelling, is returned.
-        """
+        """Upload a local file or a directory's distributions, and return the pod's path; else `written`."""
         if "://" in written or not is_local(path) or not exists(path):
             return written
         if is_dir(path):
@@ -178,16 +167,14 @@ class Requirements:
 
 
 def _lines(file: Path) -> Iterator[str]:
-    """Return the lines of a requirements file, with continuations joined and comments removed.
-
-    UTF-16 is accepted too, because PowerShell writes the output of `pip freeze` in it.
-    """
+    """Return the lines of a requirements file, with continuations joined and comments removed."""
     try:
         data = read_bounded(file, MAX_BYTES, "list only packages in it")
     except OSError as error:
         raise BackupSyncError(
             f"--requirements {file}: cannot be read: {error.strerror}; name a local file"
         ) from error
+    # PowerShell writes the output of `pip freeze` in UTF-16.
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     lines = (re.sub(r"(^|\s)#.*", "", line) for line in data.decode(encoding, "replace").splitlines())
     continued = "\n".join(lines).replace("\\\n", "")

@@ -9,10 +9,7 @@ from backupsync_client.local.state_directory import JobDirectory
 
 
 def reason_to_replace(job: BackupSyncJob, directory: JobDirectory) -> str:
-    """Return why `backupsync run SCRIPT.py` starts over instead of resuming the job of the same name.
-
-    The reason is a phrase such as "had other arguments". It is empty if there is no earlier run, or if the
-    earlier run must not be discarded.
+    """Return why a script's earlier run is discarded, such as "had other arguments"; or "".
 
     Like `torchrun`, the command can be repeated: a script's job keeps only logs and a trace, and the script's
     files are never deleted. Raises BackupSyncError if the name belongs to another job.

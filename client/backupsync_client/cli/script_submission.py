@@ -120,11 +120,7 @@ class PodOptions(NamedTuple):
     ] = None
 
     def sections(self, *, shared_volume: bool = False) -> dict[str, Any]:
-        """Return the `worker` and `checkpoint` sections of a script's manifest, built from these options.
-
-        With `shared_volume`, the checkpoint volume is ReadWriteMany. Raises BackupSyncError if `--image` or
-        `--storage` is an empty string.
-        """
+        """Return the `worker` and `checkpoint` sections of a script's manifest."""
         for option, value in (("--image", self.image), ("--storage", self.storage)):
             if value is not None and not value.strip():  # such as an unset shell variable
                 raise BackupSyncError(f"{option} {value!r}: is empty; give a value, or omit the option")
@@ -145,11 +141,7 @@ class PodOptions(NamedTuple):
     def added_to(
         self, template: dict[str, Any] | None, env: Sequence[str], pip: Requirements
     ) -> dict[str, Any] | None:
-        """Return a copy of the workers' pod template with these options and environment variables added.
-
-        The variables come from `env`, the values of `--env`, and from the options in `pip`'s requirements
-        files, such as `--index-url`. Returns None if the template would not change.
-        """
+        """Return the workers' template with these options and variables added; None if it is unchanged."""
         worker = WorkerTemplate(template)
         worker.add_variables("--env", parse_variables(env))
         worker.add_variables("--requirements", pip.variables)
@@ -174,10 +166,7 @@ class PodOptions(NamedTuple):
         return list(references_in(self.added_to(None, (), Requirements(()))))
 
     def read_requirements(self) -> Requirements:
-        """Return the pip requirements that `--requirements` and `--package` ask for.
-
-        Raises BackupSyncError.
-        """
+        """Return the pip requirements that `--requirements` and `--package` ask for."""
         pip = Requirements(self.requirements or ())
         for package in self.packages or ():
             if re.fullmatch(r"-r.*|[^:]*\.(txt|in|lock|toml)", package):
@@ -248,11 +237,7 @@ class UploadOptions(NamedTuple):
     ] = False
 
     def selection(self, source: JobSource, *, dry_run: bool) -> Selection | None:
-        """Return which files `submit` should upload, or None for `--no-program`.
-
-        `source` is the submitted script or manifest. With `dry_run`, the upload must be small enough to
-        print. Raises BackupSyncError if the options conflict or are invalid.
-        """
+        """Return which files to upload, or None for `--no-program`."""
         # The last --program that contains the script is the program, and the others are included.
         programs = sorted(self.programs or (), key=lambda path: _inside(path, source.file) is not None)
         program = programs.pop() if programs and self.project is None else None
@@ -272,11 +257,7 @@ def submission_of(
     namespace: str | None,
     default_namespace: str,
 ) -> Submission:
-    """Validate the job that `submit` was given, and pack its code. Raises BackupSyncError.
-
-    `selection` chooses the files to upload, and is None if there are to be none (`--no-program`). The job
-    goes to `namespace`, or else to the manifest's namespace, or else to `default_namespace`.
-    """
+    """Validate the job that `submit` was given, and pack any `selection`. Raises BackupSyncError."""
     pip = pods.read_requirements()
     if not source.is_script:
         pods.reject_script_options(source.file)
@@ -322,11 +303,7 @@ def submission_of(
 def _with_options(
     source: JobSource, text: str, pods: PodOptions, pip: Requirements, selection: Selection | None
 ) -> Overrides:
-    """Return the manifest overrides of `source`, plus those that the options of `submit` imply.
-
-    `text` is the manifest before any override. The added ones set the workers' pod template, the pip
-    requirements, a script's volume, and its path within an uploaded project.
-    """
+    """Return the overrides of `source`, plus those that the options imply for its manifest `text`."""
     job = parse_manifest_file(text, str(source.manifest), source.changes).job
     raise_problems(source.manifest, list(template_problems(job)))
     program = job.spec.program
@@ -353,12 +330,7 @@ def _takes_default_volume(source: JobSource, pods: PodOptions) -> bool:
 
 
 def _locate_script(source: JobSource, selection: Selection, image: str | None) -> tuple[JobSource, Selection]:
-    """Work out where the script will be in the job's working directory, once it is uploaded.
-
-    Returns `source` with that relative path, and `selection` with the directory that it is relative to, if
-    that had to be found. Raises BackupSyncError if the script is not among the uploaded files and no `image`
-    could contain it.
-    """
+    """Return `source` with the script's path in the upload, and `selection` with that path's root."""
     if uploaded := selection.program or selection.project:
         if (script := _inside(uploaded, source.file)) is None:
             raise BackupSyncError(

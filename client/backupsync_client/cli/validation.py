@@ -28,8 +28,7 @@ from backupsync_client.local.validation import torch_problems
 
 _FIELD: Final = "spec.program.entrypoint"
 _DYNAMIC_BINDERS: Final = {"__getattr__", "exec", "globals", "locals", "setattr", "vars"}
-"""Names such as `exec`, with which a module can define a class that parsing cannot see. If a module uses one,
-a missing entrypoint class is not reported as an error."""
+"""A module that uses one of these can define a class that parsing cannot see."""
 
 
 class _InvalidError(Exception):
@@ -43,10 +42,9 @@ class _UncheckedError(Exception):
 def check_entrypoint(
     entrypoint: str, directory: Path, *, needs_optimizer: bool = False
 ) -> tuple[list[Problem], list[str]]:
-    """Check that the entrypoint `module:Class` exists in `directory`. Returns (errors, warnings).
+    """Return the errors and warnings about the entrypoint `module:Class` in `directory`.
 
-    The module is parsed, not imported. To avoid false errors, it is enough that the module defines or imports
-    that name, whatever it stands for.
+    The module is parsed, not imported. To avoid false errors, it is enough that it binds that name.
     """
     module, _, name = entrypoint.partition(":")
     try:
@@ -61,11 +59,7 @@ def check_entrypoint(
 
 
 def _file_of(module: str, name: str, directory: Path) -> Path | None:
-    """Return the source file in `directory` that `import module` would run; None if it has no source.
-
-    Raises _InvalidError if the module's name is certainly wrong, and _UncheckedError if the module may be
-    installed elsewhere. `name`, the entrypoint's class, is only used in a message.
-    """
+    """Return the source file in `directory` that `import module` would run; None if it has no source."""
     folder = directory
     file = None
     parts = module.split(".")
@@ -126,11 +120,7 @@ def _parsed(file: Path) -> ast.Module:
 
 
 def _bound(tree: ast.Module) -> Iterator[str]:
-    """Yield every name that a parsed module defines, assigns or imports, in any scope.
-
-    Names such as `exec` and `setattr` are yielded if the module uses them, because they can define further
-    names.
-    """
+    """Yield every name that a module binds in any scope, and the `_DYNAMIC_BINDERS` that it uses."""
     for node in ast.walk(tree):
         match node:
             case ast.ClassDef(name=name) | ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
@@ -151,11 +141,7 @@ def _suggest(name: str, candidates: Iterable[str], what: str) -> str:
 
 
 def read_job(manifest: Path, changes: Overrides = NO_OVERRIDES, text: str | None = None) -> BackupSyncJob:
-    """Parse a manifest, apply the command-line overrides `changes`, and check that its script exists.
-
-    `text`, if given, is used in place of the file's contents. Raises ManifestError listing every problem. If
-    a field is invalid, the rest is still checked.
-    """
+    """Parse a manifest or its `text` with `changes`. Raises ManifestError with every problem."""
     if text is None and is_script(manifest):
         raise BackupSyncError(
             f"{manifest}: is a script, but this command takes a manifest; `backupsync run --dry-run "

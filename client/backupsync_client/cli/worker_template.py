@@ -24,10 +24,7 @@ _RESERVED_PATHS: Final = (
 
 
 def parse_variables(arguments: Sequence[str]) -> dict[str, str]:
-    """Parse `--env` arguments into a dict: NAME=VALUE, or NAME alone to take the value from this shell.
-
-    Raises BackupSyncError, which never shows a variable's value.
-    """
+    """Parse `--env` arguments. Raises BackupSyncError, which never shows a variable's value."""
     variables: dict[str, str] = {}
     for argument in arguments:
         name, separator, value = argument.partition("=")
@@ -48,10 +45,7 @@ def _check_not_reserved(option: str, name: str) -> None:
 
 
 class WorkerTemplate:
-    """Applies options of `backupsync submit`, such as `--mount`, to a copy of the workers' pod template.
-
-    The template must be well-formed. Each method raises BackupSyncError for a bad argument.
-    """
+    """Edits a copy of a well-formed pod template. Each method raises BackupSyncError for a bad argument."""
 
     def __init__(self, template: dict[str, Any] | None) -> None:
         self.template = copy.deepcopy(template or {})
@@ -60,19 +54,13 @@ class WorkerTemplate:
         self._variables: dict[str, dict[str, Any]] = {}
 
     def add_variables(self, option: str, variables: Mapping[str, str]) -> None:
-        """Set environment variables of the worker container, escaped so that Kubernetes does not expand them.
-
-        `option` is the command-line option that they came from, for error messages.
-        """
+        """Set the worker's variables, which came from `option`, so that Kubernetes does not expand them."""
         for name, value in variables.items():
             # The kubelet expands $(NAME) and unescapes $$.
             self._set_variable(option, name, {"value": value.replace("$", "$$")})
 
     def add_secret(self, argument: str) -> None:
-        """Give the worker container a Secret's keys as environment variables, for `--secret`.
-
-        `argument` is NAME for all keys, or [VARIABLE=]NAME:KEY for one.
-        """
+        """Give the worker a Secret's keys as variables: NAME for all, or [VARIABLE=]NAME:KEY for one."""
         if re.fullmatch(_OBJECT_NAME, argument):
             ensure_field(self.container, "envFrom", []).append({"secretRef": {"name": argument}})
         elif match := _SECRET_KEY.fullmatch(argument):
@@ -109,10 +97,7 @@ class WorkerTemplate:
         mounts.append(mount | {"readOnly": True} if read_only else mount)
 
     def set_cpus(self, count: str) -> None:
-        """Set the worker container's CPU request, and also its CPU limit if it already has one.
-
-        No limit is added, because throttling would slow a worker down.
-        """
+        """Set the worker's CPU request and any limit. None is added, as throttling slows a worker down."""
         if not is_quantity(count) or parse_quantity(count) <= 0 or not re.fullmatch(r"[\d.]+m?", count):
             raise BackupSyncError(f"--cpus {count!r}: must be a positive number, such as 4, 0.5 or 500m")
         self.resources("requests")["cpu"] = count
@@ -137,10 +122,7 @@ class WorkerTemplate:
         self.container["env"] = list((variables | {name: {"name": name} | source}).values())
 
     def _ensure_volume(self, claim: str, read_only: bool) -> str:
-        """Return the name of the pod's volume for a PersistentVolumeClaim, and add one if there is none.
-
-        An existing volume is reused, because a pod with two volumes for one claim may never start.
-        """
+        """Return the pod's one volume for a claim, adding it if need be. With two it may never start."""
         volumes = ensure_field(self._pod, "volumes", [])
         for volume in volumes:
             if (source := volume.get("persistentVolumeClaim") or {}).get("claimName") == claim:

@@ -127,10 +127,7 @@ def _result_from_status(status: JobStatus, *, evaluates_last_update: bool) -> Re
 
 
 def _table(runs: list[ComparedRun], *, examples: bool = False) -> Table:
-    """Build the table of `backupsync compare`: a row per run, or a column if many settings differ.
-
-    `examples` adds the number of examples that each run has trained on.
-    """
+    """Build the table with a row per run, or a column if many settings differ."""
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     metrics = dict.fromkeys(name for run in runs for name in run.metrics)
     metrics |= dict.fromkeys(name for run in runs for name in run.missing)

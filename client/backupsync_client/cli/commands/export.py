@@ -19,16 +19,12 @@ from backupsync_client.cli.output import print_message, print_result
 from backupsync_client.console import print_text
 
 _SUFFIX: Final = ".backupsync"
-"""The file name suffix of exported TensorBoard event files, by which a later export finds and replaces
-them."""
+"""The suffix of exported event files, by which a later export finds and replaces them."""
 _EVERY_SECONDS: Final = 5.0
 
 
 class EventFile:
-    """Writes one job's metrics to a TensorBoard event file in the directory `place`.
-
-    The files of earlier exports in that directory are deleted.
-    """
+    """Writes one job's metrics to a TensorBoard event file in `place`, replacing earlier exports."""
 
     def __init__(self, place: Path) -> None:
         try:
@@ -47,15 +43,11 @@ class EventFile:
         self._until: dict[str, int] = {}
         """For each kind of metric sample, the last iteration that was written to the event file."""
         self._resumes: set[tuple[int, int]] = set()
-        """Each time that the aggregator has resumed from a checkpoint, as far as its event log has been
-        read. An entry is (the aggregator's attempt number, the iteration that it resumed from)."""
+        """The (epoch, iteration) of each resume in the trace so far."""
         self._restart_at(0)
 
     def catch_up(self, trace: Path) -> None:
-        """Append the new metrics in `trace`, the aggregator's event log, to the TensorBoard event file.
-
-        If a restart of the aggregator has rolled iterations back, TensorBoard is told to discard them.
-        """
+        """Append the new metrics in `trace`, and make TensorBoard discard iterations that were undone."""
         from tensorboard.compat.proto.event_pb2 import Event  # noqa: PLC0415
         from tensorboard.compat.proto.summary_pb2 import Summary  # noqa: PLC0415
 
@@ -86,10 +78,7 @@ class EventFile:
         self._writer.close()
 
     def _restart_at(self, step: int) -> None:
-        """Write a `SessionLog.START` event, which makes TensorBoard discard its data from `step` on.
-
-        The first such event in a file discards nothing.
-        """
+        """Make TensorBoard discard its data from `step` on. The first such event discards nothing."""
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog  # noqa: PLC0415
 
         self._writer.add_event(Event(step=step, session_log=SessionLog(status=SessionLog.START)))
@@ -150,10 +139,7 @@ def _refuse_ddp(trace: Path, job: str) -> None:
 
 
 def _traces(jobs: Backend, job: str, follow: bool) -> Iterator[Path]:
-    """Yield the path of the job's trace, the aggregator's event log.
-
-    With `follow`, yield it repeatedly, the last time after the job has ended.
-    """
+    """Yield the path of the job's trace; with `follow`, repeatedly until after the job has ended."""
     while follow and jobs.is_starting(job):
         time.sleep(1.0)
     if follow:
@@ -168,10 +154,7 @@ def _traces(jobs: Backend, job: str, follow: bool) -> Iterator[Path]:
 
 
 def _write_table(trace: Path, path: Path) -> None:
-    """Write the metrics in `trace`, the aggregator's event log, to a CSV file, one row per iteration.
-
-    An evaluation is in the row of the iteration whose parameters it evaluated.
-    """
+    """Write a CSV row per iteration, with an evaluation in the row of the parameters it evaluated."""
     rows: dict[int, dict[str, object]] = {}
     for sample in metric_samples(read_trace(trace)):
         position = {

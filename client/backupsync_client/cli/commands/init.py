@@ -56,8 +56,7 @@ _REQUIREMENTS: Final = {
         "torchmetrics": ">=0.10,<2",
     },
 }
-"""The packages that each template needs besides torch, with their version ranges. The name of a template's
-first package is also that of the pip extra that installs them all."""
+"""What each template needs besides torch. Its first package is also the name of its pip extra."""
 
 
 def init(
@@ -116,10 +115,7 @@ def _refuse_to_overwrite(directory: Path) -> None:
 
 
 def _ask_for_template() -> Template:
-    """Ask which example `init` should write, until the answer is a name or number from the menu.
-
-    An empty answer chooses `program`. Raises BackupSyncError if the input ends.
-    """
+    """Ask which example to write, until the answer is on the menu. Raises BackupSyncError at EOF."""
     answers = {"": Template.PROGRAM}
     print_text("Which example do you want to start from?\n")
     for number, (template, description) in enumerate(_DESCRIPTIONS.items(), start=1):
@@ -143,10 +139,7 @@ def _ask_for_template() -> Template:
 
 
 def _render(template: Template, name: str) -> dict[str, str]:
-    """Return the texts of a template's train.py and job.yaml, by file name.
-
-    Raises BackupSyncError if `name` is not a valid name for a job.
-    """
+    """Return a template's train.py and job.yaml by name. Raises BackupSyncError for an invalid `name`."""
     folder = files("backupsync_client") / "templates"
     source = folder / _MANIFESTS[template]
     packages = [package + versions for package, versions in _REQUIREMENTS.get(template, {}).items()]

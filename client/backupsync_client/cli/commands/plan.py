@@ -153,12 +153,7 @@ def _check_numbers(noise_scale: float | None, exchange: float | None, link: floa
 def _analyze(
     jobs: Backend, job: str | None, trace: Path | None, virtual: Path | None, settings: list[str] | None
 ) -> TraceStats:
-    """Return the step times and gradient noise that `backupsync plan` bases its advice on.
-
-    They come from a trace file, from an existing job, or from a short trial run if `job` is the path of a
-    manifest. Only a trial run accepts `settings`, the values of `--set`, and `virtual`, a file of simulated
-    step times.
-    """
+    """Return the statistics of a trace file, an existing job, or a trial run of a manifest."""
     if job is not None and any(mark in job for mark in "./"):  # job names contain neither character
         return _measure_trial(Path(job), parse_overrides(settings, None), virtual)
     if virtual is not None or settings:

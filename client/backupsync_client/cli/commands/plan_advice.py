@@ -21,18 +21,13 @@ from backupsync.waiting.common_delays import is_slow_enough_for_int8
 
 
 class Network(NamedTuple):
-    """The number of machines and the network that `backupsync plan` should plan for.
-
-    `gigabits` is the speed of a link in Gbit/s, and `exchange` the seconds of communication per iteration. If
-    both are None, the network is assumed to be that of the analyzed run.
-    """
+    """What to plan for. Without a link's `gigabits` or `exchange` seconds, it is the run's network."""
 
     machines: int
     gigabits: float | None = None
     exchange: float | None = None
     dedicated: bool = False
-    """Whether the parameter server's shards run on machines without workers (`--dedicated-shards`). This is
-    assumed both of the analyzed run and of the planned job."""
+    """Whether shards run on machines without workers, in both the analyzed run and the planned job."""
 
     @property
     def measured(self) -> bool:
@@ -45,12 +40,7 @@ class Network(NamedTuple):
 
 
 def advise_job(run: TraceStats, network: Network, noise_scale: float) -> Advice:
-    """Recommend workers, backup workers, shards, local steps, batch sizes and compression for a job.
-
-    `noise_scale` is the gradient noise scale: the number of mini-batches per update beyond which averaging
-    more helps little. Raises BackupSyncError if the analyzed `run` lacks a measurement that is needed to
-    predict times on `network`.
-    """
+    """Recommend a job's settings. Raises BackupSyncError if `run` lacks a measurement for `network`."""
     spec = run.job.spec
     machines = network.machines
     _require_measurements(run, network)
@@ -87,11 +77,7 @@ def _compression_pays(
     shards: ShardAdvice | None,
     machines: int,
 ) -> bool:
-    """Whether to recommend Int8 compression: the job mostly waits for transfers, on a slow enough link.
-
-    `stats` holds the step times predicted on `machines`. `steps` and `shards` are the advice, if any, on the
-    optimizer steps that workers take between synchronizations and on parameter server shards.
-    """
+    """Whether to recommend Int8 compression: the job mostly waits for transfers, on a slow link."""
     traffic = run.traffic
     if traffic is None or shards is None or traffic.gradient_bytes < MIN_PART_BYTES:
         return False
@@ -159,10 +145,7 @@ def _exchange_model(run: TraceStats, network: Network) -> ExchangeModel | None:
 
 
 def _planned_stats(run: TraceStats, network: Network, sharding: ShardAdvice | None) -> StepStats:
-    """Return the step times that the analyzed run would have had on `network` with the advised shards.
-
-    If the communication time cannot be predicted, the measured step times are returned.
-    """
+    """Return the step times on `network` with the advised shards; as measured if they are unknown."""
     exchange = network.exchange if sharding is None else sharding.recommended.exchange_seconds
     keeps_shards = sharding is None or sharding.recommended is sharding.current
     is_as_run = network.measured and keeps_shards and network.machines == len(run.stats.times)

@@ -8,11 +8,7 @@ from backupsync.spec.aggregation import MAX_SHARDS
 
 
 def recommended(advice: Advice, run: TraceStats) -> Split:
-    """Return the numbers of workers and backup workers that `backupsync plan` recommends.
-
-    That is the fastest split of the machines, or the job's current one if a change would gain too little. If
-    smaller batches for slow workers are recommended, the job keeps its number of backup workers.
-    """
+    """Return the fastest split of the machines, or the current one if a change would gain too little."""
     if prefers_balancing(advice, run):  # every machine trains, and backup workers only cover sudden delays
         backups = len(run.stats.times) - len(run.stats.arrivals)
         return advice.of(advice.machines - backups) or advice.divisions[0]
@@ -23,34 +19,24 @@ def recommended(advice: Advice, run: TraceStats) -> Split:
 
 
 def prefers_balancing(advice: Advice, run: TraceStats) -> bool:
-    """Whether to recommend smaller batches for slow workers, instead of dropping their gradients.
-
-    It is recommended unless the best choice of backup workers both makes faster progress and trains more
-    examples per second, or the plan uses local steps. Both measures count, because the examples of slow
-    machines hardly add progress while the gradient noise scale is low, but that scale grows as the model
-    learns.
-    """
+    """Whether to recommend smaller batches for slow workers, instead of dropping their gradients."""
     balanced = advice.balancing
     if balanced is None or planned_steps(advice, run) > 1:
         return False
     best = advice.best
     more_examples = balanced.batches / balanced.iteration_seconds > best.workers / best.iteration_seconds
+    # Both count, because the examples of slow machines hardly add progress while the gradient noise scale is
+    # low, but that scale grows as the model learns.
     return more_examples or balanced.speed > best.speed
 
 
 def planned_steps(advice: Advice, run: TraceStats) -> int:
-    """Return the number of local optimizer steps per synchronization that `backupsync plan` recommends.
-
-    If it has no advice on local steps, that is the job's current number.
-    """
+    """Return the recommended number of local steps, or without advice the job's own."""
     return advice.exchanging.local_steps if advice.exchanging else run.job.spec.aggregation.steps
 
 
 def current_split(advice: Advice, run: TraceStats) -> Split | None:
-    """Return the predicted speed with the numbers of workers and backup workers of the analyzed run.
-
-    Returns None if the advice is for another number of machines.
-    """
+    """Return the prediction for the run's own split; None if the advice is for other machines."""
     return advice.of(len(run.stats.arrivals)) if advice.machines == len(run.stats.times) else None
 
 

@@ -28,11 +28,7 @@ _MAX_ROWS: Final = 12
 
 
 def format_advice(advice: Advice, run: TraceStats) -> Iterator[str]:
-    """Yield the lines that `backupsync plan` prints for the `advice` derived from a recorded `run`.
-
-    If any change is recommended, the last line has the `--set` options that apply them all, unless the plan
-    has more machines than a job may have workers.
-    """
+    """Yield the lines of `backupsync plan`. The last has the `--set` options that apply them all."""
     noise = "too large to measure" if advice.noise_scale >= MAX_NOISE_SCALE else f"{advice.noise_scale:,.1f}"
     yield f"{advice.machines} machines, gradient noise scale {noise}\n"
     if advice.sharding is not None:
@@ -163,10 +159,7 @@ def _marks(row: object, best: object, current: object) -> str:
 
 
 def _failover(run: TraceStats) -> Iterator[str]:
-    """Yield advice on how a job with a sharded parameter server survives a lost machine.
-
-    It suggests standby shards where they apply, and a stable node for the aggregator.
-    """
+    """Yield advice on how a job with shards survives a lost machine."""
     spec = run.job.spec
     if spec.has_program_optimizer and not spec.aggregation.shard_replicas:
         yield "\nIf the program's optimizer couples its tensors, as Lamb does, the job cannot have shards."
@@ -205,11 +198,7 @@ def _local_steps(advice: Advice, steps_advice: LocalStepsAdvice, run: TraceStats
 
 
 def network_hint(run: TraceStats, network: Network | None = None) -> str:
-    """Return a note on how `backupsync plan` estimated the communication time, and how to override it.
-
-    `network` has the user's `--link` and `--exchange` options. Returns "" if the user gave that time with
-    `--exchange`, or if it is unknown.
-    """
+    """Return a note on how the communication time was estimated and how to override it, or ""."""
     if not run.stats.working_seconds or (network is not None and network.exchange is not None):
         return ""
     if network is not None and network.gigabits is not None:

@@ -23,28 +23,20 @@ from backupsync_client.cli.commands.plan_choice import (
 )
 
 _NAME_STEM_LENGTH: Final = 40
-"""How many characters of a job's name are kept in the new name that `backupsync plan` suggests, so that a
-suffix for the local steps, such as `-h8`, fits."""
+"""The characters of a job's name that a suggested name keeps, so that a suffix such as `-h8` fits."""
 _ADAM_FIRST_BETA: Final = 0.9
 _ADAM_SECOND_BETA: Final = 0.999
 """torch's default for Adam's beta2, which is assumed if the manifest sets no `betas`."""
 _LOCAL_STEPS_FIRST_BETA: Final = 0.5
-"""The beta1 for Adam that `backupsync plan` recommends with local steps (see
-docs/advanced/slow-networks.md)."""
+"""The beta1 for Adam with local steps (see docs/advanced/slow-networks.md)."""
 _LOWEST_DECAY: Final = 0.01
-"""The lowest `emaDecay` that `backupsync plan` suggests. With more local steps the decay is raised to a high
-power, but the manifest requires it to stay above 0."""
+"""More local steps raise `emaDecay` to a high power, but the manifest requires it to stay above 0."""
 _HIGHEST_DECAY: Final = 0.99999999
-"""The highest `emaDecay` that `backupsync plan` suggests. It is still below 1 when printed with eight
-digits."""
+"""It is still below 1 when printed with eight digits."""
 
 
 def set_options(advice: Advice, run: TraceStats) -> str:
-    """Return the `--set` options that apply all advice of `backupsync plan`; "" if nothing changes.
-
-    `run` has the manifest and the measurements of the job that the advice is for. If the number of local
-    steps changes, a `--name` for the new job is added.
-    """
+    """Return the `--set` options that apply all advice, and a `--name` if the local steps change."""
     spec = run.job.spec
     best = recommended(advice, run)
     current = current_split(advice, run)
@@ -70,11 +62,7 @@ def set_options(advice: Advice, run: TraceStats) -> str:
 
 
 def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
-    """Return the manifest fields to change so that the parameter server has this number of shards.
-
-    `mirrorShards`, a second copy of each shard, is removed (the value None) for a single shard, and turned on
-    for several if it is recommended for this job.
-    """
+    """Return the fields to change for this number of shards. The value None removes a field."""
     fields: dict[str, object] = {}
     if shards != (spec.aggregation.shard_replicas or 1):
         fields["aggregation.shards"] = shards
@@ -86,11 +74,7 @@ def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
 
 
 def _instead_of_auto_shards(advice: Advice, run: TraceStats) -> dict[str, object]:
-    """Return the manifest fields that replace `shards: Auto` with the recommended number of shards.
-
-    `run` has the manifest and the measurements of the job that the advice is for. The result is empty if Auto
-    gives that number anyway, or if there is no advice on shards.
-    """
+    """Return the fields that replace `shards: Auto`, if the advice is another number."""
     if advice.sharding is None and not drops_shards(advice, run):
         return {}
     if keeps_auto_shards(advice, run):
@@ -104,11 +88,7 @@ def _instead_of_auto_shards(advice: Advice, run: TraceStats) -> dict[str, object
 
 
 def _with_steps(steps: int, spec: JobSpec) -> dict[str, object]:
-    """Return the manifest fields to change so that the job takes `steps` local steps per synchronization.
-
-    Iteration counts are rescaled to keep the total number of steps. Optimizer settings are adapted, and
-    features that do not work with local steps are removed (the value None).
-    """
+    """Return the fields to change for `steps` local steps, with the same total number of steps."""
     training = spec.training
     current_steps = spec.aggregation.steps
     counts = {
@@ -188,10 +168,7 @@ def _rate(best: Split, spec: JobSpec) -> dict[str, object]:
 
 
 def _needs_adaptive_scaling(training: TrainingSpec) -> bool:
-    """Whether the learning rate must follow the number of workers through `scaling: Adaptive`.
-
-    That is so if the job uses it already, or has other rates that a new `optimizer.lr` would not change.
-    """
+    """Whether the job uses `scaling: Adaptive`, or has rates that a new `optimizer.lr` would not change."""
     return training.scaling is Scaling.ADAPTIVE or _has_further_rates(training)
 
 

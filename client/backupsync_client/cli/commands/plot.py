@@ -53,10 +53,7 @@ def plot(
 
 
 def disambiguate_names(reports: Sequence[Report], files: Sequence[str]) -> list[Report]:
-    """Return the reports, with the name of its file appended to each report name that is not unique.
-
-    `files` has one name for each report, in the same order.
-    """
+    """Append the name of its file, from `files`, to each report name that is not unique."""
     names = [report.name for report in reports]
     return [
         structs.replace(report, name=f"{report.name}: {file}") if names.count(report.name) > 1 else report

@@ -263,11 +263,7 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
 
 
 def _read(source: JobSource, text: str, dry_run: bool, standalone: bool) -> BackupSyncJob:
-    """Read and validate the manifest `text` for `backupsync run`. With `dry_run`, print it and exit.
-
-    Raises BackupSyncError if the job is invalid, or if `--standalone` is given for a job that does not use
-    DDP.
-    """
+    """Read and validate the manifest `text`. With `dry_run`, print it and exit."""
     if is_script(source.file) and not is_file(source.file):
         raise BackupSyncError(f"{source.file}: no such script in {Path.cwd()}")
     job = read_job(source.manifest, source.changes, text)
@@ -289,10 +285,7 @@ def _read(source: JobSource, text: str, dry_run: bool, standalone: bool) -> Back
 
 
 def _resume_arguments(source: JobSource, text: str, job: BackupSyncJob) -> str:
-    """Return the arguments that resume `job` later, without its `resumeIteration`, which applies only once.
-
-    `text` is its manifest.
-    """
+    """Return the arguments that resume `job`, without its `resumeIteration`, which applies only once."""
     if job.spec.checkpoint.resume_iteration is None:
         return source.command_line
     removal = Override.parse(f"{_RESUME_ITERATION}=null")
@@ -304,10 +297,7 @@ def _resume_arguments(source: JobSource, text: str, job: BackupSyncJob) -> str:
 
 
 def _export(variables: dict[str, str]) -> None:
-    """Set environment variables in this process, so that the job's processes inherit them.
-
-    The entries of a PYTHONPATH among them are added to `sys.path`, which is inherited too.
-    """
+    """Set variables, and the entries of a PYTHONPATH among them, for the job's processes to inherit."""
     os.environ.update(variables)
     sys.path += [
         str(Path(entry).absolute()) for entry in variables.get("PYTHONPATH", "").split(os.pathsep) if entry
@@ -405,10 +395,7 @@ def _origin(prepared: PreparedJob) -> str:
 
 
 def _warn_about_used_iteration(prepared: PreparedJob) -> None:
-    """Warn if `checkpoint.resumeIteration` is ignored, because the job has already gone back to it once.
-
-    The aggregator does not warn itself, because it cannot tell a resumed job from its own restart.
-    """
+    """Warn of a used `resumeIteration`. The aggregator cannot tell a resume from its own restart."""
     spec = prepared.directory.read_job().spec
     location = prepared.settings.checkpoint_directory
     iteration = spec.checkpoint.resume_iteration

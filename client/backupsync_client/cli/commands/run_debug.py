@@ -24,11 +24,7 @@ from backupsync_client.local.warm_start import resolve_warm_start, without_conti
 
 
 def check_debug_options(name: str, resume: bool, timings: Mapping[str, Path | None]) -> None:
-    """Raise BackupSyncError if `--debug` is combined with `--resume`, or with an option in `timings`.
-
-    `timings` maps `--inject`, `--virtual` and `--replay` to their values. `name` is the job's name, for the
-    error message.
-    """
+    """Raise BackupSyncError if `--debug` is combined with `--resume`, or with an option in `timings`."""
     if resume:
         raise BackupSyncError(
             "--resume: a run with --debug always starts at iteration 0; to start from the job's latest "
@@ -52,12 +48,9 @@ def run_debug(
     log_format: str,
     quiet: bool,
 ) -> int:
-    """Run `backupsync run --debug`: train with this process as the only worker, and return the exit code.
+    """Train with this process as the only worker, and return the exit code.
 
-    `own_state` is the job's usual state directory, used only to find the weights to start from; the run's
-    state is temporary. `trace` and `report` are files to write.
-
-    Raises ProgramRaised if the user's program raises an exception, and BackupSyncError for other failures.
+    `own_state` only serves to find the starting weights. Raises ProgramRaised if the program raises.
     """
     job = resolve_warm_start(without_continuing(debug_job(job)), own_state)
     require_training_packages()

@@ -28,8 +28,7 @@ if TYPE_CHECKING:
 # ruff: noqa: PLC0415
 
 MAX_WORKER_ITERATIONS: Final = 20_000_000
-"""The limit on jobs × iterations × workers that are simulated per straggler rule and scenario. A larger
-request is probably a typo, and is refused."""
+"""The most jobs × iterations × workers per rule and scenario. A larger request is probably a typo."""
 DEFAULT_STEP_SECONDS: Final = 2.0
 _ASSUMES_SHUFFLING: Final = (
     "note: this assumes that the script's sampler shuffles across the ranks; otherwise no rank skips, so "
@@ -266,11 +265,7 @@ def simulate(
 def _cluster_scenarios(
     request: SimulationRequest, cluster: simulate_cluster.ClusterOptions, sizing: dict[str, float | None]
 ) -> "list[ClusterScenario]":
-    """Return the requested scenarios that simulate a cluster of limited capacity; [] if there are none.
-
-    `--nodes` gives one custom scenario. A built-in scenario fixes the job's size, so BackupSyncError is
-    raised if one is combined with an option in `sizing`, such as `--workers`.
-    """
+    """Return the requested scenarios on a finite cluster. Built-in ones refuse the `sizing` options."""
     if cluster.nodes is not None:
         if request.scenarios:
             raise BackupSyncError(
@@ -290,10 +285,7 @@ def _cluster_scenarios(
 def _run_on_cluster(
     request: SimulationRequest, scenarios: "list[ClusterScenario]", spec: JobSpec | None, output: Output
 ) -> None:
-    """Simulate the operator running each scenario's jobs on a cluster of limited capacity; print the results.
-
-    `spec` is the manifest from `--manifest`, if any, whose settings the jobs take.
-    """
+    """Simulate each scenario's jobs, with the settings of any manifest's `spec`, and print the results."""
     from backupsync_client.simulate.job_model import partial_progress
     from backupsync_client.simulate.scenarios import default_iterations
     from backupsync_client.simulate.tables import render_cluster
@@ -331,11 +323,7 @@ def _run_on_spot_machines(
 
 
 def _compare(request: SimulationRequest, patience: int, plot: Path | None, output: Output) -> None:
-    """Simulate the jobs under every rule for detecting stragglers, and print the comparison.
-
-    It is also plotted to `plot`, unless that is None. The baseline rules of other systems replace a worker
-    after `patience` slow measurements in a row.
-    """
+    """Simulate the jobs under every straggler rule, and print and `plot` the comparison."""
     from backupsync_client.simulate import (
         FIRST_SEED,
         NEVER,
@@ -408,10 +396,7 @@ def _read_spec(manifest: Path) -> JobSpec:
 
 
 def _straggler_settings_and_sizes(spec: JobSpec | None) -> tuple[StragglerSpec, int | None, int | None]:
-    """Return a manifest's straggler settings and its numbers of workers and backup workers.
-
-    Without a manifest, returns the default settings and None for both numbers.
-    """
+    """Return a manifest's straggler settings, N and b; without one, the default settings and None."""
     if spec is None:
         return StragglerSpec(), None, None
     stragglers = spec.stragglers
@@ -439,11 +424,7 @@ def _check_size(jobs: int, iterations: int, workers: int) -> None:
 def _resolve(
     request: SimulationRequest, *, whole_windows: bool = True
 ) -> "tuple[list[NamedSetting], JobShape]":
-    """Return the scenarios that the options select, and the size and length of the jobs to simulate.
-
-    With `whole_windows`, a job that is shortened by default because its steps are short still spans several
-    of the periods over which straggler rules compare step times.
-    """
+    """Return the selected scenarios and their jobs' shape, by default long enough for `whole_windows`."""
     from backupsync_client.simulate import JobShape, scenarios
 
     seeds = _seeds(request)

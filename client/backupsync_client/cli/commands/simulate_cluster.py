@@ -22,8 +22,7 @@ if TYPE_CHECKING:
 _Scenario = TypeVar("_Scenario", "ClusterScenario", "SpotScenario")
 
 MAX_SLOWDOWN: Final = 20
-"""The highest factor by which a node in `simulate --nodes` may be slower than a healthy one. At the highest
-`--step-seconds`, a slower node could not be told from a job that makes no progress."""
+"""At the highest `--step-seconds`, a slower node could not be told from a job without progress."""
 _NODES: Final = re.compile(r"(?:(?P<count>[1-9]\d{0,3})x)?(?P<slowdown>\d+(?:\.\d+)?)")
 _option: Final = partial(typer.Option, rich_help_panel="Your own cluster")
 _seconds_option: Final = partial(_option, min=0, max=36_000, metavar="SECONDS")
@@ -92,30 +91,21 @@ class ClusterOptions(NamedTuple):
 
 
 def refuse_options(is_given: Mapping[str, bool], why: str) -> None:
-    """Raise BackupSyncError for the first command-line option that `is_given` maps to True.
-
-    The message is the option's name, followed by `why`.
-    """
+    """Raise BackupSyncError with the first option that `is_given`, followed by `why`."""
     for option, given in is_given.items():
         if given:
             raise BackupSyncError(f"{option} {why}")
 
 
 def named_scenarios(names: Sequence[str]) -> "list[ClusterScenario]":
-    """Return the built-in scenarios among `names` that simulate a cluster with limited room.
-
-    Raises BackupSyncError if `names` mixes them with scenarios of another kind.
-    """
+    """Return the scenarios on a finite cluster. Raises BackupSyncError if `names` has others too."""
     from backupsync_client.simulate.cluster.scenarios import BY_NAME
 
     return _named(names, BY_NAME, "on a finite cluster")
 
 
 def named_spot_scenarios(names: Sequence[str]) -> "list[SpotScenario]":
-    """Return the built-in scenarios among `names` that simulate spot machines.
-
-    Raises BackupSyncError if `names` mixes them with scenarios of another kind.
-    """
+    """Return the scenarios on spot machines. Raises BackupSyncError if `names` has others too."""
     from backupsync_client.simulate.cluster.spot_scenarios import SPOT_BY_NAME
 
     return _named(names, SPOT_BY_NAME, "on spot machines")
@@ -135,11 +125,7 @@ def _named(names: Sequence[str], by_name: Mapping[str, Sequence[_Scenario]], whe
 def own_scenario(
     options: ClusterOptions, sizes: tuple[int | None, int | None], step_seconds: float
 ) -> "ClusterScenario":
-    """Build a scenario for the cluster that the user describes with `--nodes` and the related options.
-
-    `sizes` has the numbers of workers and backup workers, or None for a default. Raises BackupSyncError if
-    `--nodes` is invalid, or if the job does not fit the cluster or the quota.
-    """
+    """Build the scenario of `--nodes`. Raises BackupSyncError if the (N, b) in `sizes` does not fit."""
     from backupsync_client.simulate.cluster.job import Job
     from backupsync_client.simulate.cluster.scenarios import ClusterScenario, steady_nodes
     from backupsync_client.simulate.cluster.scheduler import Cluster, CompetingPod
@@ -184,11 +170,7 @@ def _slowdowns(nodes: str) -> list[float]:
 
 
 def job_variants(job: "Job", spec: JobSpec | None) -> "list[Job]":
-    """Return the variants of a scenario's job to simulate.
-
-    With a manifest (`spec`), there is one, which uses DDP if the manifest does, and has its straggler
-    settings and run policy. Without, there are two: a job with a parameter server, and a DDP job.
-    """
+    """Return `job` with a manifest's settings, or without one both as it is and in DDP mode."""
     if spec is None:
         return [job, job._replace(is_ddp=True)]
     with_settings = job._replace(

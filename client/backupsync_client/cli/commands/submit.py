@@ -178,10 +178,7 @@ def _logs_command(submission: Submission, target: ClusterBackend, job: Job) -> s
 
 
 def _print_objects(submission: Submission, output: Output) -> None:
-    """Print the Kubernetes objects that `submit --dry-run` would create.
-
-    They have a namespace only if the user named one.
-    """
+    """Print the objects of `submit --dry-run`, which have a namespace only if the user named one."""
     if not fits_client_side_apply(submission.program):
         print_message("note: the program's ConfigMap exceeds 256 KiB, so use `kubectl apply --server-side`")
     objects = [*submission.others]
