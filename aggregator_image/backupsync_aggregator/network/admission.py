@@ -21,8 +21,7 @@ from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
 
 _QUIET: Final = frozenset({wire.RefusalCode.NOT_JOINED})
-"""The refusal codes that occur when a worker reconnects normally. Such refusals are counted in the metrics,
-but not logged or shown in the status."""
+"""These occur when a worker reconnects normally, so they are only counted in the metrics."""
 _MINUTE_SECONDS: Final = 60.0
 
 _log = logging.getLogger(__name__)
@@ -31,12 +30,10 @@ _log = logging.getLogger(__name__)
 def check_membership(
     hello: Hello, desired: Collection[MemberId], current: Hello | None, highest_start: int
 ) -> None:
-    """Raise Rejected if a joining worker is not in the desired state, or another process has its place.
+    """Raise Rejected if a joining worker is not desired, or another process has its place.
 
-    A worker is identified by its rank and its attempt number, which each replacement raises. `current` is the
-    HELLO of that pair's current connection. The same process may reconnect. Another process needs a higher
-    restart count, because it can only be an in-place restart; `highest_start` is the highest count seen so
-    far.
+    The process of the `current` connection may reconnect. Another needs a higher `start`, because it can only
+    be a restart in place.
     """
     member = MemberId(hello.rank, hello.attempt)
     if member not in desired:
@@ -66,11 +63,7 @@ def check_membership(
 
 
 def check_model(hello: Hello, proof: Proof, wire: WireSpec) -> Schema:
-    """Return the schema (the tensors' names, shapes and dtypes) of a joining worker's model.
-
-    `hello` and `proof` are the worker's handshake messages, with the schema's hash and its entries. Raises
-    Rejected if these disagree, or if the model cannot be trained, or sent in the chunk size of `wire`.
-    """
+    """Return a joining worker's schema. Raises Rejected if it is inconsistent or cannot be trained."""
     schema = Schema(proof.schema)
     if schema.hash != hello.schema_hash:
         raise Rejected(
@@ -128,10 +121,7 @@ class RefusalLog:
 
 
 class RefusalHandler:
-    """Tells peers that the aggregator has refused their message, and counts and logs that.
-
-    It logs once per peer and error code, with a rate limit, and not at all for a normal reconnection.
-    """
+    """Sends and counts refusals, and logs each peer's code once, at a limited rate."""
 
     def __init__(self, sender: Sender, metrics: Metrics, refusals: RefusalLog) -> None:
         self._sender = sender
@@ -141,10 +131,7 @@ class RefusalHandler:
         self._logged = 0
 
     def refuse(self, route: bytes, peer: Peer | None, error: Rejected) -> None:
-        """Tell the sender of a message that the aggregator refuses it, and count and log that.
-
-        `route` is the ZeroMQ identity of the sender's connection, and `peer` is the sender, if it is known.
-        """
+        """Tell the sender of a message, if known as `peer`, that it is refused, and count and log that."""
         self._sender.refuse(route, wire.Refused(error.code, error.detail[:4096]))
         self.record(peer, error)
 

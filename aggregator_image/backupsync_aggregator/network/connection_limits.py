@@ -16,28 +16,23 @@ import zmq
 from backupsync.runtime.process import BASE_FILES, allowed_files
 
 SEND_LIMIT: Final = 100_000
-"""The most messages that may be queued for one peer. A peer has at most one version of the parameters
-outstanding, so a queue this long means that the peer is gone."""
+"""A peer has at most one version of the parameters outstanding, so with this queue it is gone."""
 RECEIVE_LIMIT: Final = 1024
 """The most messages that a connection may send without authenticating. After that it is closed."""
 UNAUTHENTICATED_LIMIT: Final = 256
-"""The most peers that may be in the middle of the authentication handshake at once. Beyond this, the oldest
-is dropped."""
+"""The most peers in the middle of the handshake. Beyond this, the oldest is dropped."""
 JOIN_SECONDS: Final = 30.0
 """How long a connecting worker has to answer the authentication challenge."""
 DISMISSED_LIMIT: Final = 4096
-"""How many connections of dismissed or lost workers are remembered, so that their last messages are still
-recognized."""
+"""The dismissed or lost connections that are remembered, so that their last messages are recognized."""
 REFUSAL_LIMIT: Final = 64
-"""The most refusals of peers' messages that are kept for the status, counting each pair of peer and error
-code once."""
+"""The most pairs of a peer and a refusal's code that the status keeps."""
 WARNINGS_PER_MINUTE: Final = 64
 """The most refused messages that are logged per minute; the rest are only counted."""
 CONNECTION_LIMIT: Final = 64
 """The most connections that the aggregator's HTTP server keeps open. Beyond this, the oldest is closed."""
 _MIN_UNJOINED: Final = 16
-"""The number of unauthenticated connections that is always allowed, however few file descriptors are
-spare."""
+"""The unauthenticated connections that are always allowed, however few file descriptors are spare."""
 _MONITOR: Final = "inproc://connections"
 _EVENT: Final = struct.Struct("=HI")
 """The binary layout of a ZeroMQ monitor event and its file descriptor; see zmq_socket_monitor(3)."""
@@ -54,8 +49,7 @@ class ConnectionLimiter:
     def __init__(self, router: "zmq.Socket[bytes]") -> None:
         self._router = router
         self._unjoined: dict[int, tuple[int, int]] = {}
-        """For each connection that has not authenticated, by file descriptor and oldest first: its local
-        port, and how many messages it has sent."""
+        """The local port and number of messages of each such connection, by descriptor and oldest first."""
         self._members: set[int] = set()
         self._warned = False
         router.monitor(_MONITOR, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
@@ -64,10 +58,7 @@ class ConnectionLimiter:
         self._events.connect(_MONITOR)
 
     def count_message(self, frame: zmq.Frame, *, joined: bool) -> None:
-        """Count a message from an unauthenticated connection, and close it after `RECEIVE_LIMIT` of them.
-
-        `joined` means that this message completed its authentication, after which no limit applies.
-        """
+        """Count a message towards `RECEIVE_LIMIT`, unless its connection has now `joined`."""
         self._read_events()
         descriptor = _source(frame)
         if descriptor not in self._unjoined:
@@ -82,10 +73,7 @@ class ConnectionLimiter:
             self._disconnect(descriptor)
 
     def enforce_limit(self) -> None:
-        """Close the oldest unauthenticated connections that exceed half of the spare file descriptors.
-
-        The other half is left for checkpoints. At least `_MIN_UNJOINED` such connections are always allowed.
-        """
+        """Close the oldest beyond half of the spare file descriptors. The rest are for checkpoints."""
         self._read_events()
         allowed = allowed_files()
         unjoined = len(self._unjoined)

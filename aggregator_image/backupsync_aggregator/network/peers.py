@@ -19,8 +19,7 @@ class Lease(NamedTuple):
 
     memory: SharedMemory
     data: memoryview
-    """A view of the parameters' bytes in shared memory. The aggregator does not overwrite them while this
-    view is referenced."""
+    """The aggregator does not overwrite these bytes while this view is referenced."""
 
 
 @dataclass(eq=False, slots=True)
@@ -32,76 +31,57 @@ class Peer:
     seen: float
     """The time of the worker's last message, in seconds on the aggregator's clock."""
     progress: int = -1
-    """The progress counter in the worker's last heartbeat, which shows whether its training thread
-    advances."""
+    """The counter in the last heartbeat, which shows whether the training thread advances."""
     progressed_at: float = field(init=False)
     """When the worker's training thread last made progress, in seconds on the aggregator's clock."""
     schema: Schema | None = None
-    """The tensor names, shapes and dtypes of the worker's model, kept until they have been compared with the
-    job's."""
+    """The worker's schema, until it has been compared with the job's."""
     has_program: bool = False
     """Whether the worker is known to have started with the job's version of the program."""
     in_round: bool = False
-    """Whether the training state machine has been told that this worker has joined."""
+    """Whether the round has been told that this worker has joined."""
     lost: bool = False
-    """Whether the connection has been given up, such as after a failed send or a timeout. Nothing more is
-    sent to it."""
+    """Whether the connection was given up, as after a failed send. Nothing more is sent to it."""
     frozen_sent: bool = False
     own_frozen: bytes | None = None
-    """The SHA-256 of the frozen parameters that the worker already has, so that identical ones need not be
-    sent."""
+    """The SHA-256 of the frozen parameters that the worker already has, which need not be sent."""
     version: int | None = None
-    """The iteration of the compressed parameters that the worker was last sent, from which the next deltas
-    start. None if it needs a full copy."""
+    """The iteration of the compressed parameters last sent, from which deltas start; None if none."""
     order: ParameterOrder | None = None
-    """The order in which the worker needs the parameters, if it starts its forward pass while they still
-    arrive; otherwise None."""
+    """The order in which the worker needs the parameters, if its forward pass overlaps their arrival."""
     memory: SharedMemory | None = None
-    """The shared memory that a worker on this host writes its gradients to; None if it must send them over
-    the socket."""
+    """Where a worker on this host writes its gradients; None if it sends them over the socket."""
     maps: bool = False
     """Whether the worker can map the aggregator's memory, so that parameters need not be sent."""
     may_read_model: bool = True
-    """Whether the worker's program may still read its model after sending a gradient. If so, it is sent the
-    final parameters when the job succeeds."""
+    """Whether the program may read its model after a gradient, and so gets the final parameters."""
     leases: list[Lease] = field(default_factory=list)
-    """The versions of the parameters in shared memory that the worker may be reading, and that must not be
-    overwritten: the latest, and the previous one until the worker has switched."""
+    """What the worker may be reading: the latest version, and the previous until it has switched."""
     layout: bytes = field(init=False)
-    """The hash of the worker's current tensor schema: its tensors' names and shapes, and whether each is
-    trainable, frozen or a buffer."""
+    """The hash of the worker's current schema."""
     added_buffers: dict[str, bytearray] = field(default_factory=dict)
     """The initial values of the buffers that the worker is about to add to the schema, by name."""
     device: str = ""
     """The devices that hold the worker's model, for the status."""
     phase: str = "starting"
     ready: Ready | None = field(default=None)
-    """The worker's READY message (its request for a mini-batch), if that arrived before the job had
-    parameters. It is handled once the job has them."""
+    """A READY that arrived before the job had parameters, and is handled once it has them."""
     held: list[Sequence[zmq.Frame]] = field(default_factory=list)
-    """The worker's messages that are held back: a COMMIT (the message that ends a gradient) whose gradient
-    the shards have not yet received in full, and all that followed it."""
+    """A COMMIT whose gradient the shards have not yet received in full, and all that followed it."""
 
     def __post_init__(self) -> None:
         self.progressed_at = self.seen
         self.layout = self.hello.schema_hash
 
     def answered(self, *, returns: bool) -> None:
-        """Release the older shared-memory parameters of a worker that has finished or given up a mini-batch.
-
-        `returns` means that it no longer reads the latest version either, so that is released too.
-        """
+        """Release the older leases after a step, and the latest too if the worker `returns` it."""
         if returns:
             self.leases.clear()
         else:
             del self.leases[:-1]
 
     def joined(self, *, lost_shard: bool = False) -> MemberJoined:
-        """Return the event that tells the training state machine that this worker has joined.
-
-        `lost_shard` means that it has not crashed, and rejoins only because it lost its connection to a
-        shard.
-        """
+        """Return the event that tells the round that this worker has joined."""
         return MemberJoined(self.member, self.hello.start, lost_shard)
 
     def became_ready(self, ready: Ready) -> MemberReady:
@@ -123,10 +103,7 @@ class Peer:
 
     @property
     def member(self) -> MemberId:
-        """The identity that the worker claimed in its HELLO message; unverified until it is admitted.
-
-        It consists of the rank and the attempt number, which rises each time the rank's worker is replaced.
-        """
+        """The identity that the worker claimed in its HELLO; unverified until it is admitted."""
         return MemberId(self.hello.rank, self.hello.attempt)
 
     @property
@@ -144,15 +121,11 @@ class Peers:
         self._starts: dict[MemberId, int] = {}
         self._devices: dict[MemberId, str] = {}
         self._former: dict[bytes, MemberId] = {}
-        """Which worker had each of the most recently lost or dismissed connections, by ZeroMQ routing id.
-        They are remembered because their last messages may still be unread."""
+        """The worker of each recently lost or dismissed route, whose last messages may still be unread."""
         self._dismissed: set[bytes] = set()
 
     def reopen(self, route: bytes) -> None:
-        """Treat the connection with the ZeroMQ routing id `route` as new, as it has begun another handshake.
-
-        This forgets that it was lost, or that its worker was told to leave the job.
-        """
+        """Treat the connection `route` as new, as it has begun another handshake."""
         self._former.pop(route, None)
         self._dismissed.discard(route)
 
@@ -204,17 +177,11 @@ class Peers:
         return self._devices.get(member, "")
 
     def highest_start(self, member: MemberId) -> int:
-        """Return the highest restart count that this worker has joined with, or -1 if it has not joined.
-
-        The count is of restarts of its process that did not replace the worker, as within the same pod.
-        """
+        """Return the highest `start` that this worker has joined with, or -1 if it has not joined."""
         return self._starts.get(member, -1)
 
     def keep_starts(self, members: frozenset[MemberId]) -> None:
-        """Forget the restart counts of all workers but `members`, those that the job should now have.
-
-        Which device a removed worker used is forgotten only if a replacement has taken its rank.
-        """
+        """Forget the starts of all workers but `members`, and the devices of those that were replaced."""
         self._starts = {member: start for member, start in self._starts.items() if member in members}
         ranks = {member.rank for member in members}
         self._devices = {
@@ -224,11 +191,7 @@ class Peers:
         }
 
     def unresponsive(self, now: float, wire: WireSpec) -> Iterator[tuple[Peer, str]]:
-        """Yield each worker that is silent or hangs at the time `now` (in seconds), with the reason.
-
-        A worker is silent after `wire.timeout_seconds` without a message, and hangs after
-        `wire.stall_seconds` without progress of its training thread.
-        """
+        """Yield each worker that is silent, or whose training thread hangs, with the reason."""
         for peer in list(self._members.values()):
             if now - peer.seen > wire.timeout_seconds:
                 yield peer, f"it sent no message for {wire.timeout_seconds:g} s"

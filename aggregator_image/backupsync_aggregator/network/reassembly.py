@@ -15,15 +15,11 @@ from backupsync.wire.messages import Initial, InitialDone, RefusalCode
 from backupsync.wire.schema import Schema, chunks, gradient_chunks, shared_buffers, shared_ranges
 
 _SMALL: Final = 8192
-"""The size in bytes up to which a received payload is copied before it is kept. This is the size of libzmq's
-read buffer, all of which a smaller message would otherwise keep alive."""
+"""A payload within libzmq's read buffer is copied, or it would keep all of that buffer alive."""
 
 
 class Assembly:
-    """Collects the chunks of `total` bytes in any order, without joining them.
-
-    `sizes` maps offsets to chunk sizes, if they are not all `chunk_bytes`.
-    """
+    """Collects the chunks of `total` bytes in any order; `sizes` has those of unequal ones by offset."""
 
     def __init__(self, total: int, chunk_bytes: int, sizes: Mapping[int, int] | None = None) -> None:
         self.total = total
@@ -41,10 +37,7 @@ class Assembly:
         return [self._arrived[offset] for offset in sorted(self._arrived)]
 
     def put(self, offset: int, payload: Buffer | None) -> None:
-        """Store `payload` as the chunk that starts at byte `offset`.
-
-        Raises Rejected for a payload of None, a wrong offset or size, or a duplicate.
-        """
+        """Store a chunk. Raises Rejected for a payload of None, a wrong offset or size, or a duplicate."""
         data = require_payload(payload)
         self.register(offset, len(data))
         self._arrived[offset] = self._keep(offset, data)
@@ -127,8 +120,7 @@ class GradientLayout:
         self.gradient_bytes = sum(sizes)
         self.buffer_bytes = schema.section_bytes(schema.buffer_section)
         self.stretches = shared_ranges(sizes)
-        """The byte ranges that a worker's flat gradient occupies in shared memory. There can be gaps between
-        them, because large tensors are page-aligned."""
+        """The flat gradient's ranges in shared memory, with gaps because large tensors are page-aligned."""
         self.buffers = slice(*shared_buffers(schema, item_bytes))
         """The byte range of the model's buffers in the shared memory that a worker writes its gradient to."""
         self._chunk_bytes = wire.chunk_bytes
@@ -150,8 +142,7 @@ class InitialState:
         self.schema = schema
         self.moving: Buffer = b""
         self.frozen: Buffer = b""
-        """The bytes of the frozen tensors. Like `moving`, which has the trainable tensors and the buffers, it
-        is empty until `close`."""
+        """Both sections are empty until `close`."""
         assembly = SpooledAssembly if spool else Assembly
         self._sections = {
             "moving": assembly(schema.section_bytes(schema.moving), chunk_bytes),
@@ -159,18 +150,11 @@ class InitialState:
         }
 
     def put(self, message: Initial, payload: Buffer | None) -> None:
-        """Store `payload` as the chunk of the model's initial weights whose position `message` gives.
-
-        Raises Rejected for a payload of None, a wrong offset or size, or a duplicate.
-        """
+        """Store a chunk. Raises like `Assembly.put`."""
         self._sections[message.section].put(message.offset, payload)
 
     def close(self, done: InitialDone) -> str:
-        """Verify that the model's initial weights have arrived complete and intact from the worker.
-
-        Returns their SHA-256 in hex. Raises Rejected if a chunk is missing, or the checksum in `done`
-        differs.
-        """
+        """Return the weights' SHA-256 (hex). Raises Rejected unless they are complete and intact."""
         missing = [name for name, section in self._sections.items() if not section.complete]
         if missing:
             raise Rejected(

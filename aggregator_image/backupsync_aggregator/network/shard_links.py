@@ -30,39 +30,26 @@ from backupsync_aggregator.network.transport import Link, PeerUnreachable
 _POLL_MS: Final = 50
 _MISSED_HEARTBEATS: Final = 2
 _MIN_SUSPICION_SECONDS: Final = 1.0
-"""The least time without a message before a shard is suspected of having failed, however short its heartbeat
-interval is."""
+"""The least silence before a shard is suspected, however short its heartbeat interval is."""
 _LONGEST_GAP: Final = 0.5
-"""The most seconds that the interval between two liveness checks adds to a shard's time without a message. A
-longer interval means that the aggregator itself was busy."""
+"""The most that the gap between two checks adds to a silence. In a longer one, the loop was busy."""
 _DETECTION_SECONDS: Final = 120.0
-"""The least time that the aggregator allows the operator or the local runner for noticing that a silent shard
-is lost. With Kubernetes' default settings, an unreachable node or a frozen pod is detected well within
-this."""
+"""With Kubernetes' defaults, the backend notices an unreachable node or a frozen pod well within this."""
 _DETECTION_TIMEOUTS: Final = 6
-"""The least time that the aggregator allows the operator or the local runner for noticing that a silent shard
-is lost, as a multiple of `wire.timeoutSeconds`. With a long timeout, they need four times that timeout to
-give up a frozen shard."""
+"""The same in `wire.timeoutSeconds`. With a long timeout, it needs four to give up a frozen shard."""
 
 _log = logging.getLogger(__name__)
 
 
 def last_copy_seconds(spec: JobSpec) -> float:
-    """Return how long the aggregator waits at most for a silent shard whose parameters no other shard has.
-
-    The operator or the local runner normally ends the wait sooner, by declaring the shard lost.
-    """
+    """Return the longest wait for a silent last copy. The backend normally gives it up sooner."""
     timeout_seconds = spec.aggregation.wire.timeout_seconds
     detection_seconds = max(_DETECTION_SECONDS, _DETECTION_TIMEOUTS * timeout_seconds)
     return detection_seconds + spec.run_policy.node_lost_grace_seconds
 
 
 def link_wire(spec: JobSpec) -> WireSpec:
-    """Return the network settings for the aggregator's socket to the shards.
-
-    Their timeout is raised, so that TCP keeps a connection open for as long as the aggregator may wait for a
-    silent shard.
-    """
+    """Return the settings of the shards' socket, with which TCP outlasts the wait for a last copy."""
     return spec.aggregation.wire.model_copy(update={"timeout_seconds": last_copy_seconds(spec)})
 
 
@@ -82,11 +69,9 @@ class ShardLink:
     used: bool = False
     """Whether the shard holds or has held an up-to-date copy of some part of the parameters."""
     slow: bool = False
-    """Whether the shard has handed its part of the parameters to another shard, because it delayed the
-    iterations."""
+    """Whether the shard has handed its part to another, because it delayed the iterations."""
     retry_at: float = 0.0
-    """The monotonic time before which the shard is not made a mirror again, because it has failed to receive
-    a primary shard's updates."""
+    """The monotonic time before which a shard that has failed as a mirror is not made one again."""
     lost: str = ""
     """Why the shard is lost; empty while it is connected."""
 
@@ -130,18 +115,16 @@ class ShardLinks:
         self.socket = link.socket
         self.count = spec.aggregation.shard_replicas
         self.is_auto = is_auto
-        """Whether the number of shards was chosen by `shards: Auto`, and so takes no account of the model's
-        size."""
+        """Whether `shards: Auto` chose their number, which then takes no account of the model's size."""
         self.lost: dict[DesiredShard, ShardLink] = {}
-        """The links of the shards that have lost their connection to the aggregator, but still belong to the
-        job. They are keyed by the shard's index and its attempt number, which each replacement raises."""
+        """The shards that have lost their connection, but still belong to the job."""
         self.on_report: Callable[[ShardLink, shard.Report | shard.MirrorReport], None] = lambda *_: None
         self.awaited: Callable[[], list[ShardLink]] = list
-        """Returns the unresponsive shards that training must wait for, because no responsive shard has a copy
-        of their parameters."""
+        """Returns the silent shards that training must wait for, because they hold a last copy."""
         self.on_long_wait: Callable[[], None] = lambda: None
-        """Called repeatedly while the event loop is blocked waiting for a silent shard, so that the status
-        can still be published."""
+        """Called repeatedly while the loop waits for a silent shard, so that the status is still
+        published.
+        """
         self.silence: ShardSilence | None = None
         self._first_silent: tuple[tuple[int, int], ...] = ()
         self._link = link
@@ -151,9 +134,9 @@ class ShardLinks:
         self._suspect_after = min(missed_seconds, self._wire.timeout_seconds)
         self._last_copy_seconds = last_copy_seconds(spec)
         self._keeps_all_until = 0.0
-        """The time, on the clock of `_timer`, until which silent shards get the long timeout instead of the
-        normal one. It extends past a network outage, because TCP resumes each connection at a different
-        time."""
+        """Until when, on `_timer`, silent shards get the long timeout. It extends past a network outage,
+        because TCP resumes each connection at a different time.
+        """
         self._desired: frozenset[DesiredShard] = frozenset()
         self._admitted: dict[bytes, ShardLink] = {}
         self._commands: deque[shard.Command] = deque()
@@ -169,17 +152,11 @@ class ShardLinks:
         return list(self._admitted.values())
 
     def is_suspected(self, link: ShardLink) -> bool:
-        """Whether a shard is lost or has missed two heartbeats.
-
-        The silence that counts as such is at least 1 s, unless `wire.timeoutSeconds` is shorter.
-        """
+        """Whether a shard is lost or has missed two heartbeats."""
         return bool(link.lost) or link.silent_seconds > self._suspect_after
 
     def is_responsive(self, link: ShardLink) -> bool:
-        """Whether a shard is connected and has missed no heartbeat.
-
-        If no shard is responsive, the aggregator's own network may be at fault.
-        """
+        """Whether a shard has missed no heartbeat. If none is, this host's network may be at fault."""
         return not link.lost and link.silent_seconds <= self._suspect_after / 2
 
     def shorten_wait(self, seconds: float) -> None:
@@ -187,10 +164,7 @@ class ShardLinks:
         self._last_copy_seconds = min(self._last_copy_seconds, self._wire.timeout_seconds + seconds)
 
     def available(self) -> dict[int, ShardLink]:
-        """Map each shard index to its newest connected shard that is neither unresponsive nor terminating.
-
-        An index without such a shard is left out.
-        """
+        """Return by index the newest connected shard that is neither suspected nor terminating, if any."""
         usable = (
             link for link in self.connected if link.leaving_since is None and not self.is_suspected(link)
         )
@@ -225,10 +199,7 @@ class ShardLinks:
             self.lost[link.id] = link
 
     def command(self, command: shard.Command, *, urgent: bool = True) -> None:
-        """Queue a command for all shards; the queue is later sent as one message.
-
-        An `urgent` command makes the next `flush_urgent` send it. Others wait until it is sent anyway.
-        """
+        """Queue a command for all shards. If it is `urgent`, the next `flush_urgent` sends the queue."""
         self._commands.append(command)
         self._urgent = self._urgent or urgent
 
@@ -253,10 +224,7 @@ class ShardLinks:
         self._send_frames(link, encode(message, payload))
 
     def ask(self, link: ShardLink, part: int, question: shard.Question) -> PendingReply:
-        """Send a shard a request about one part of the parameters; return the object that gets the reply.
-
-        The reply is discarded unless the caller keeps a reference to that object.
-        """
+        """Ask a shard about a part. The reply is discarded unless the caller keeps the result."""
         number = next(self._numbers)
         pending = PendingReply(link)
         self._pending[number] = pending
@@ -302,11 +270,7 @@ class ShardLinks:
             self.flush()
 
     def _record_silence(self, awaited_seconds: float) -> None:
-        """Update `silence`, the status entry that says that training is waiting for silent shards.
-
-        `awaited_seconds` is the longest silence of a shard that no other can take over from, or 0. The entry
-        is active while that exceeds the timeout.
-        """
+        """Update `silence` from the longest silence of a shard with a last copy, or 0."""
         latest = self.silence
         is_ongoing = latest is not None and not latest.has_ended
         if awaited_seconds <= self._wire.timeout_seconds:

@@ -39,8 +39,7 @@ _LINGER_MS: Final = 2000
 _KEEPALIVES: Final = 8
 """Unanswered keepalive probes after which a connection is closed."""
 _MAX_THREADS = 8
-"""The most ZeroMQ I/O threads for one socket. This many are enough for 100 Gbit/s, and each uses file
-descriptors."""
+"""This many I/O threads are enough for 100 Gbit/s, and each uses file descriptors."""
 Section = Literal["moving", "frozen", "ema"]
 
 
@@ -56,11 +55,7 @@ class Link:
     """A listening ZeroMQ ROUTER socket that counts its traffic, and never blocks on a peer."""
 
     def __init__(self, endpoint: str, wire: WireSpec, curve_secret: bytes | None, threads: int = 1) -> None:
-        """Create a ZeroMQ ROUTER socket that listens on `endpoint`, with this many I/O `threads` (at most 8).
-
-        `wire` gives the timeout and the message size limit. With a `curve_secret`, the socket's secret key,
-        the traffic is encrypted with CURVE. Raises CannotBind.
-        """
+        """Listen on `endpoint`, encrypted if there is a `curve_secret`. Raises CannotBind."""
         self.received_bytes = 0
         self.sent_bytes = 0
         self._context = zmq.Context(min(threads, _MAX_THREADS))
@@ -79,10 +74,7 @@ class Link:
         return self.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def receive(self) -> tuple[bytes, list[zmq.Frame]] | None:
-        """Return the sender's ZeroMQ routing id and the frames of the next message; None if none is queued.
-
-        Frames after the third are dropped.
-        """
+        """Return the route and up to three frames of the next message; None if none is queued."""
         try:
             route = self.socket.recv(zmq.DONTWAIT)
         except zmq.Again:
@@ -98,10 +90,7 @@ class Link:
         return route, frames
 
     def send(self, route: bytes, frames: Sequence[Part]) -> None:
-        """Queue one message for the peer with the ZeroMQ routing id `route`, without copying large parts.
-
-        Raises PeerUnreachable, and then queues nothing.
-        """
+        """Queue one message without copying large parts, or raise PeerUnreachable and queue nothing."""
         try:
             send_frames(self.socket, [route, *frames])
         except zmq.Again:
@@ -207,9 +196,7 @@ class Sender:
         self._aggregator_attempt = aggregator_attempt
         self._chunk_bytes = chunk_bytes
         self._version: dict[Section, tuple[object, list[list[Part]]]] = {}
-        """A cache of the encoded parameters that were sent last, for reuse with other workers. For the
-        trainable ("moving"), frozen and EMA parameters each, it holds their (iteration, chunk order) and the
-        messages."""
+        """Each section's last (iteration, order) and its encoded messages, for reuse with other workers."""
 
     def send(self, peer: Peer, message: FromAggregator) -> None:
         """Send one message to a peer."""
@@ -231,10 +218,7 @@ class Sender:
             self.send_frames(peer, frames)
 
     def send_weights(self, route: bytes, header: WeightsHeader, tensors: Sequence[memoryview]) -> None:
-        """Send the weights that training starts from to a peer that has not joined yet, without a copy.
-
-        `route` is the peer's ZeroMQ routing id. Nothing is raised if the peer is unreachable.
-        """
+        """Send the starting weights to a peer that has not joined yet, without a copy."""
         with suppress(PeerUnreachable):  # the peer will ask again
             self._link.send(route, encode(header))
             for index, data in enumerate(tensors):
@@ -271,11 +255,7 @@ def section_messages(
     chunk_bytes: int,
     order: ParameterOrder | None = None,
 ) -> list[list[Part]]:
-    """Encode the trainable, frozen or averaged (EMA) parameters as chunk messages, without a copy.
-
-    Returns each message's frames, in the `order` in which a worker needs the bytes, if given. The headers
-    carry `aggregator_attempt`, which rises with each replacement of the aggregator.
-    """
+    """Return the frames of a section's chunks, without a copy, in any `order` that a worker needs."""
     header = Parameters(aggregator_attempt, iteration, section, 0, len(data))
     return _encode(header, section_chunks(data, chunk_bytes, order), order)
 
@@ -300,12 +280,7 @@ def delta_messages(
     versions: Sequence[Sequence[SentChunk]],
     order: ParameterOrder | None = None,
 ) -> list[list[Part]]:
-    """Encode the compressed updates that bring a worker's parameters up to `iteration`.
-
-    `versions` holds the chunks for consecutive iterations, and `total` is the parameters' uncompressed size
-    in bytes. Returns each message's frames, with each iteration's chunks in the `order` in which the worker
-    needs them, if given.
-    """
+    """Encode the compressed `versions` that lead up to `iteration`; `total` is the uncompressed size."""
     return [
         message
         for number, version in enumerate(versions, iteration - len(versions) + 1)
@@ -320,11 +295,7 @@ def delta_messages(
 def chunk_message(
     header: Parameters, index: int, chunk: SentChunk, order: ParameterOrder | None
 ) -> list[Part]:
-    """Return the frames of the message for one chunk of the parameters: a copy of `header`, and the data.
-
-    `index` is the chunk's position in the sending order. It is sent only if the worker has asked for an
-    `order`.
-    """
+    """Return the frames of one chunk. Its `index` is sent only if the worker has asked for an `order`."""
     message = structs.replace(header, offset=chunk.offset, form=chunk.form, index=index if order else UNSET)
     return [*encode(message), zmq.Frame(chunk.data)]
 
@@ -336,11 +307,7 @@ def _encode(
 
 
 def _in_order(pieces: Sequence[SentChunk], total: int, order: ParameterOrder | None) -> Sequence[SentChunk]:
-    """Return the chunks of the parameters, sorted into the `order` in which a worker needs their byte ranges.
-
-    A chunk that overlaps several ranges is sent with the earliest of them. `total` is the parameters' size in
-    bytes. If `order` is None or was made for another size, the chunks stay as they are.
-    """
+    """Sort the chunks by the earliest range of `order` that each overlaps, if that is for this `total`."""
     if order is None or order.total != total:
         return pieces
     turn = {0: 0} | {offset: index for index, offset in enumerate(order.offsets)}
