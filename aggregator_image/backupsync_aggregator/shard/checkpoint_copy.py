@@ -10,10 +10,7 @@ from backupsync_aggregator.shard.state import CopiedState
 
 
 class CopyServer:
-    """Answers the aggregator's requests about the copy of a shard's state that a checkpoint is written from.
-
-    The shard's event loop calls it until `cancel`, and never waits for the storage.
-    """
+    """Serves a shard's copy until `cancel`. The event loop calls it, and never waits for the storage."""
 
     def __init__(self, copied: CopiedState, reply: Callable[[shard.Reply, Buffer | None], None]) -> None:
         self._copied = copied
@@ -27,11 +24,7 @@ class CopyServer:
         return self._write is not None
 
     def answer(self, number: int, question: shard.CopyQuestion) -> None:
-        """Answer the aggregator's request `number` about the state that a shard copied for a checkpoint.
-
-        The request is to list the copy's tensors, to read bytes of them, or to save it. Saving only starts a
-        background write, and `advance` replies when that has ended.
-        """
+        """Answer request `number`. A save only starts a write, and `advance` replies when that has ended."""
         match question:
             case shard.ListState():
                 tensors, scalars, groups = self._copied.list_state()

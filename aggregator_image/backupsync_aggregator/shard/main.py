@@ -37,8 +37,7 @@ from backupsync_aggregator.shard.state import CheckpointWriter, ShardState
 from backupsync_aggregator.shard.successor_probe import SuccessorProbe
 
 _LINK_TIMEOUT_SECONDS: Final = 7 * 24 * 3600.0
-"""The timeout of a shard's connection to the aggregator, which is so long that it never expires. A shard
-gains nothing by leaving a silent aggregator, unless there is a newer one."""
+"""It never expires, as a shard gains nothing by leaving a silent aggregator without a successor."""
 
 _log = logging.getLogger(__name__)
 
@@ -58,11 +57,7 @@ def main(launch: ShardLaunch) -> int:
 
 
 class Shard:
-    """The process of a parameter server shard, which holds a part of the model and of its optimizer state.
-
-    When it loses its connection to the aggregator, it discards that state and reconnects, possibly to a new
-    aggregator.
-    """
+    """A shard's process. If it loses its aggregator, it discards its state and reconnects."""
 
     def __init__(
         self, launch: ShardLaunch, stop: StopSignal, context: "zmq.Context[zmq.Socket[bytes]]"
@@ -86,10 +81,7 @@ class Shard:
         )
 
     def run(self) -> int:
-        """Run the shard until the aggregator dismisses or refuses it, or it is terminated.
-
-        Returns the process's exit code. Raises CannotBind.
-        """
+        """Run until dismissed, refused or terminated, and return the exit code. Raises CannotBind."""
         prepare_imports(self._launch)
         while not self._stop.count:
             try:
@@ -181,12 +173,7 @@ class Shard:
 
 
 def _advertised(listen: str, bound: str, aggregator: str) -> str:
-    """Return the address at which workers can reach this shard.
-
-    `listen` is its configured address, and `bound` the one that its socket got. If it listens on all
-    interfaces, the result names the interface through which it reaches the address `aggregator`. Raises
-    ConnectionLost if there is no route to it.
-    """
+    """Return the address for workers: for a wildcard, that of the interface towards `aggregator`."""
     if not listen.startswith("tcp://*"):
         return bound
     target = urlsplit(aggregator)

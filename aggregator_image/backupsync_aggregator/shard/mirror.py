@@ -19,10 +19,7 @@ from backupsync_aggregator.shard.state import ShardState, transfer_pieces
 
 
 def state_messages(state: ShardState, *, copy: bool) -> Iterator[Sequence[Part]]:
-    """Yield the messages that send a primary shard's parameters and optimizer state to a mirror.
-
-    Without `copy`, they refer to the live tensors, which must not change until the mirror has received them.
-    """
+    """Yield a primary's state for a mirror. Without `copy`, it must not change until that has it."""
     for entry in state.list_state()[0]:
         data = state.bytes_of(entry.name)
         changes = copy and not entry.name.startswith(("frozen.", "snapshot."))
@@ -35,18 +32,12 @@ def state_messages(state: ShardState, *, copy: bool) -> Iterator[Sequence[Part]]
 
 
 def mean_message(number: int, piece: Buffer, *, last: bool) -> Sequence[Part]:
-    """Encode a piece of the flattened mean gradient for a mirror (standby) shard, without copying it.
-
-    `number` identifies the mean gradient, and `last` marks its final piece.
-    """
+    """Encode a piece of the flat mean gradient `number` for a mirror, without copying it."""
     return [*encode(shard.MeanPiece(number, last)), zmq.Frame(piece)]
 
 
 class PrimaryConnection:
-    """The connection of a mirror (standby) shard to the primary shard whose state it copies.
-
-    The mirror authenticates in the same way as a worker.
-    """
+    """A mirror's connection to its primary, on which it authenticates in the same way as a worker."""
 
     def __init__(
         self, link: Link[shard.PrimaryToMirror], follow: shard.Follow, key: bytes, wire: WireSpec
@@ -61,10 +52,7 @@ class PrimaryConnection:
         link.try_send(shard.Attach(follow.connection, own_nonce, attach_proof(key, "worker", *signed)))
 
     def receive(self) -> Iterator[tuple[shard.PrimaryToMirror, Buffer | None]]:
-        """Yield each message, with its payload, that this mirror shard has received from its primary shard.
-
-        Raises ConnectionLost if the primary refuses the mirror, or does not authenticate itself in time.
-        """
+        """Yield the primary's messages. Raises ConnectionLost if it refuses, or does not authenticate."""
         while (received := self.link.receive()) is not None:
             message, _ = received
             if isinstance(message, Refused):

@@ -36,8 +36,7 @@ from backupsync_aggregator.tensors.compression import SentChunk
 from backupsync_aggregator.tensors.parallel import EarlyRead
 
 _SHORTEST_WAIT: Final = 0.001
-"""The resolution of a socket poll, in seconds. A report to the aggregator that could be delayed by less than
-this is sent at once."""
+"""The resolution of a socket poll. A report that could wait for less is sent at once."""
 
 _log = logging.getLogger(__name__)
 
@@ -55,10 +54,7 @@ class ShardContext(NamedTuple):
 
 
 class ReportBatching:
-    """Decides when a shard tells the aggregator about the gradients that it has received in full.
-
-    Fewer gradients than an update needs cannot end an iteration, so their report may wait briefly for more.
-    """
+    """Delays a shard's report briefly while its complete gradients are too few to end an iteration."""
 
     def __init__(self, gradients: int = 0, delay: float = 0.0) -> None:
         self._missing = gradients
@@ -66,10 +62,7 @@ class ReportBatching:
         self._deadline: float | None = None
 
     def seconds_left(self, unreported: int, now: float) -> float:
-        """Return how much longer a shard may delay reporting its `unreported` gradients to the aggregator.
-
-        That is 0 once they are enough for an update, and infinity if there are none.
-        """
+        """Return how much longer the `unreported` gradients may wait; infinity if there are none."""
         if not unreported:
             return math.inf
         if self._deadline is None:
@@ -86,19 +79,16 @@ class PartServer:
     """Holds one part of the model on a shard, and runs the aggregator's commands on it.
 
     The shard's server creates one for each part of which it has a copy, and calls `advance` from its loop. It
-    decides nothing: all copies run the same commands in the same order, which keeps a mirror (a standby copy)
-    equal to the primary, which serves the workers. On a mirror, a command waits until the state and the mean
-    gradient that it needs have arrived from the primary.
+    decides nothing: all copies run the same commands in the same order, which keeps a mirror equal to the
+    primary. On a mirror, a command waits until the state and the mean gradient that it needs have arrived.
     """
 
     def __init__(self, index: int, context: ShardContext) -> None:
         self.workers: WorkerServer | None = None
-        """Receives the workers' gradients for this part of the model and sends them its parameters. None if
-        this shard only mirrors the part."""
+        """None if this shard only mirrors the part."""
         self.primary: PrimaryConnection | None = None
         self.copy: CopyServer | None = None
-        """Answers the aggregator's requests about the copy of this shard's state from which a checkpoint is
-        written in the background. None at other times, and on a mirror (a standby shard)."""
+        """Only on a primary, while a checkpoint is written in the background."""
         self.backlog: deque[tuple[shard.Command | shard.PartMessage, Buffer | None]] = deque()
         self._index = index
         self._shard = context
@@ -106,17 +96,14 @@ class PartServer:
         self._mirrors: set[int] = set()
         self._filling = False
         self._awaited: shard.Average | None = None
-        """On a mirror (a standby copy), the `Average` command whose mean gradient has yet to arrive from the
-        shard that it mirrors. The next optimizer step waits for it. None if no mean is awaited."""
+        """On a mirror, the command whose mean has yet to arrive. The next optimizer step waits for it."""
         self._means: dict[int, list[torch.Tensor]] = {}
         self._pieces: list[torch.Tensor] = []
         self._steps: list[shard.StepResult] = []
         self._encoded: dict[tuple[object, ...], Sequence[Sequence[Part]]] = {}
-        """A cache of the encoded parameter messages for the current batch of commands, so that workers that
-        need the same parameters share one encoding."""
+        """The parameter messages of the current batch of commands, so that workers share one encoding."""
         self._unsent: dict[int, list[Sequence[Part]]] = {}
-        """The parameter messages still to be sent, by connection number, to workers that start their forward
-        pass while parameters arrive. They are sent interleaved, so that all these workers can start early."""
+        """By connection, the chunks for overlapping workers. They take turns, so that all can start early."""
         self._batching = ReportBatching()
         self._averaged = 0
 
@@ -126,11 +113,7 @@ class PartServer:
         return self.workers
 
     def advance(self) -> None:
-        """Run the commands that the aggregator has queued for this shard's part of the model.
-
-        On a mirror (a standby copy), this stops at a command whose data has yet to arrive from the primary
-        shard.
-        """
+        """Run the queued commands, on a mirror up to one whose data has yet to arrive."""
         if self.primary is not None:
             self._receive(self.primary)
         if self.copy is not None:
@@ -147,10 +130,7 @@ class PartServer:
         self._encoded.clear()
 
     def _use_awaited_mean(self) -> None:
-        """On a mirror (a standby copy), set the mean gradient for the next optimizer step, if it has arrived.
-
-        It comes from the shard that receives the workers' gradients. Older means are freed.
-        """
+        """On a mirror, set the mean for the next step if it has arrived, and free older ones."""
         if self._awaited is None:
             return
         number = self._awaited.number or 0
@@ -160,20 +140,12 @@ class PartServer:
             self._means = {later: mean for later, mean in self._means.items() if later > number}
 
     def seconds_until_report(self) -> float:
-        """Return how much longer this shard may delay its next report to the aggregator.
-
-        That is 0 if an optimizer step has finished since the last report, and infinity if there is neither a
-        step nor a received gradient to report.
-        """
+        """Return how much longer the next report may wait; infinity if there is nothing to report."""
         left = self._batching.seconds_left(len(self._workers.completed), time.monotonic())
         return left if left >= _SHORTEST_WAIT and not self._steps else 0.0
 
     def take_report(self, progress: int) -> shard.Report:
-        """Return this shard's next report to the aggregator, and start collecting for the one after it.
-
-        It lists the gradients received and the optimizer steps finished since the last report. `progress` is
-        the counter by which the aggregator notices a hung shard.
-        """
+        """Return the gradients and steps since the last report. `progress` would reveal a hang."""
         completed = self._workers.completed
         report = shard.Report(progress, tuple(completed), tuple(self._steps), part=self._index)
         self._batching.reported(len(completed))
@@ -182,10 +154,7 @@ class PartServer:
         return report
 
     def close(self) -> None:
-        """Close the connections for this part of the model, to the workers and to its copies on other shards.
-
-        Any copy of its state for a checkpoint is freed too. The parameters themselves are kept.
-        """
+        """Close this part's connections and free any copy for a checkpoint, but keep its parameters."""
         self.release_copy()
         if self.workers is not None:
             self.workers.refuse_all()
@@ -318,13 +287,9 @@ class PartServer:
             self._batching = ReportBatching(self._averaged, command.report_delay)
 
     def _take_waiting_workers(self, iteration: int) -> dict[ParameterOrder | None, list[Connection]]:
-        """Remove the queued commands that send workers the parameters of `iteration`; return those workers.
-
-        They can then be sent each chunk during the optimizer step, and are grouped by the chunk order that
-        they want. Compressed parameters exist only after the whole step, so with compression the commands
-        stay queued.
-        """
+        """Take the queued sends of `iteration`, so that their workers get each chunk during the step."""
         waiting = dict[ParameterOrder | None, list[Connection]]()
+        # Compressed parameters exist only after the whole step.
         if self.workers is None or self._shard.wire.compresses:
             return waiting
         taken = set[int]()
@@ -346,10 +311,7 @@ class PartServer:
     def _early_sends(
         self, iteration: int, order: ParameterOrder | None, connections: Sequence[Connection]
     ) -> list[EarlyRead]:
-        """Return a callback for each chunk of parameters, which sends it to the workers' `connections`.
-
-        The optimizer step calls each one as soon as it has updated that chunk.
-        """
+        """Return for each chunk the callback with which the optimizer step sends it to `connections`."""
         current = self._state.model.published()
         header = Parameters(self._shard.aggregator_attempt, iteration, "moving", 0, len(current))
 
@@ -383,11 +345,7 @@ class PartServer:
                 return shard.Reply(number), None
 
     def _replace_state(self, question: shard.Restore | shard.ChangeRoles | shard.ChangeOptimizer) -> str:
-        """Rebuild the parameters and the optimizer state of this shard's part of the model.
-
-        `Restore` takes them from the tensors that the shard was sent, and the other two convert them.
-        Returns the error message if that fails, and otherwise "".
-        """
+        """Restore or convert the part's state, and return the error message if that fails, else ""."""
         release_freed_memory()
         try:
             if isinstance(question, shard.Restore):

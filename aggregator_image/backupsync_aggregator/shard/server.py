@@ -17,8 +17,7 @@ from backupsync_aggregator.shard import workers
 from backupsync_aggregator.shard.part import PartServer, ShardContext
 
 _WRITE_POLL_SECONDS: Final = 0.01
-"""How often an idle shard checks whether the background write of its checkpoint file has ended. It is short
-because training may be waiting for that."""
+"""How often an idle shard checks its background write. It is short, as training may be waiting."""
 
 
 class ShardServer:
@@ -33,8 +32,7 @@ class ShardServer:
         self._progress = 0
         self._leaving = False
         self._is_paused = False
-        """Whether the shard has stopped sending reports and heartbeats, because the aggregator has long been
-        silent. They would fill the connection's queue, and then block the shard's event loop."""
+        """Whether reports have stopped for a silent aggregator. They would fill the queue, and block."""
         self._reported_at = 0.0
         self._reported_bytes = (0, 0)
 
@@ -48,13 +46,9 @@ class ShardServer:
         check_silence: Callable[[float], None],
         pause_after_seconds: float,
     ) -> Leave | None:
-        """Run the shard's event loop until the aggregator dismisses it; return the aggregator's message.
+        """Run until dismissed, or until `terminated` without a part (None). Raises ConnectionLost.
 
-        Returns None if `terminated` is true while the shard holds no parameters. Raises ConnectionLost.
-
-        `check_silence` gets the seconds since the aggregator's last message, and may raise ConnectionLost
-        too. After `pause_after_seconds` without a message, the shard sends nothing until it hears the
-        aggregator again.
+        `check_silence` gets the seconds since the aggregator's last message, and may raise that too.
         """
         heard_at = time.monotonic()
         ended = threading.Event()
@@ -98,10 +92,7 @@ class ShardServer:
         self._aggregator.wait(min(seconds, _WRITE_POLL_SECONDS) if is_writing else seconds)
 
     def _advance(self) -> None:
-        """Run the queued commands for each part of the model that this shard holds.
-
-        The parts that it only mirrors come last, because no worker waits for them.
-        """
+        """Run each part's queued commands. Mirrored parts come last, because no worker waits for them."""
         for part in sorted(self.parts.values(), key=lambda part: part.workers is None):
             part.advance()
         self._progress += 1

@@ -132,12 +132,10 @@ class ShardState:
         self._pool = ThreadPoolExecutor(self._elementwise_threads)
         self._model: ModelState | None = None
         self._written: dict[str, torch.Tensor] = {}
-        """The tensors that the shard has been sent, by name, until a later command (such as a restore or a
-        step) uses them."""
+        """The tensors that the shard has been sent, until a command such as a restore or a step uses them."""
         self._snapshots: dict[str, Buffer] = {}
         self._readable: dict[str, torch.Tensor] | None = None
-        """A cache of the shard's parameters and optimizer state, under their keys in a checkpoint. It is
-        reset to None whenever they change."""
+        """The state's tensors under their keys in a checkpoint, cached until they change."""
         self._mean: GradientMean | None = None
 
     @property
@@ -173,10 +171,7 @@ class ShardState:
             bytes_of(self._written[entry.name])[message.offset : message.offset + len(payload)] = payload
 
     def restore(self, message: shard.Restore) -> None:
-        """Replace the shard's parameters and optimizer state with the tensors that it has just been sent.
-
-        They have arrived in pieces, through `write`. Raises BackupSyncError.
-        """
+        """Replace the state with the tensors that have arrived through `write`. Raises BackupSyncError."""
         tensors = self._take_written()
         self._model = None
         self._readable = None
@@ -220,10 +215,7 @@ class ShardState:
         return self._writer.write(message.file, self._tensors())
 
     def take_snapshot(self, message: shard.TakeSnapshot) -> None:
-        """Keep the current parameters, or their moving average, under the message's snapshot number.
-
-        Nothing is copied, because the next update writes its result to other memory.
-        """
+        """Keep the parameters or their average. Nothing is copied, as the next update writes elsewhere."""
         moving = self.model.evaluation_section() if message.averaged else self.model.published()
         self._snapshots[shard.snapshot_key(message.snapshot, "moving")] = moving
         self._snapshots[shard.snapshot_key(message.snapshot, "frozen")] = self.model.frozen_section()
@@ -234,30 +226,20 @@ class ShardState:
         self._snapshots.pop(shard.snapshot_key(message.snapshot, "frozen"), None)
 
     def take_earlier(self) -> memoryview:
-        """Return an earlier iteration's parameters, which the aggregator has sent to repeat an evaluation.
-
-        They exclude the frozen ones, and are packed as workers receive them. The shard's received tensors are
-        released.
-        """
+        """Take the earlier moving section that the aggregator has sent to repeat an evaluation."""
         schema = self.model.schema
         tensors = {key.removeprefix(shard.EARLIER): value for key, value in self._take_written().items()}
         return section_of(schema, schema.moving, tensors)
 
     def average(self, terms: Sequence[shard.MeanTerm], chunks: Sequence[Sequence[torch.Tensor]]) -> None:
-        """Set up the mean of the accepted gradients `terms`, whose received chunks are in `chunks`.
-
-        The mean is computed later, piece by piece, when it is used.
-        """
+        """Set up the mean of the accepted gradients, which is computed piece by piece when it is used."""
         schema = self.model.schema
         dtype = DTYPES[self.wire.gradient_dtype]
         gradients = [_gradient_of(schema, dtype, *term) for term in zip(terms, chunks, strict=True)]
         self._mean = GradientMean(schema, gradients)
 
     def flatten_mean(self, send: Callable[[Buffer, bool], None]) -> torch.Tensor:
-        """Compute the shard's entire slice of the mean gradient now, and return it as one flat tensor.
-
-        Meanwhile, `send` is called with the bytes of each finished piece, and whether it is the last.
-        """
+        """Compute the flat mean now, and `send` each finished piece, and whether it is the last."""
         assert self._mean is not None
         flat = torch.empty(self.model.schema.gradient_elements, dtype=self.mean_dtype)
         data = bytes_of(flat)
@@ -272,11 +254,7 @@ class ShardState:
         return flat
 
     def set_mean(self, terms: Sequence[shard.MeanTerm], chunks: Sequence[torch.Tensor]) -> None:
-        """Use `chunks`, an already computed mean gradient, for the next optimizer step.
-
-        `terms` describe the gradients in that mean. A shard and its mirror, which holds a copy of its state,
-        both call this with the same bytes, so their steps give identical results.
-        """
+        """Use a computed mean for the next step. With the same bytes, a mirror steps like its primary."""
         absent = set.intersection(*(set(term.absent) for term in terms))
         self.average([shard.MeanTerm(0, 1, 1.0, None, tuple(absent))], [chunks])
 
@@ -288,11 +266,7 @@ class ShardState:
         return self.model.squared_norm(self._mean, self._threads)
 
     def step(self, message: shard.Step, reads: Sequence[EarlyRead] = ()) -> shard.StepResult:
-        """Step the optimizer with the mean gradient, and make the new parameters available to workers.
-
-        Each of `reads` is a byte range of the parameters, with a callback that gets it as soon as it is
-        updated. The result holds the time taken and, if requested, the mean's squared norm.
-        """
+        """Step the optimizer, and call each of `reads` as soon as its range has been updated."""
         assert self._mean is not None, (
             "the shard was asked to use the mean gradient before it had computed it"
         )
@@ -307,10 +281,7 @@ class ShardState:
         return shard.StepResult(message.iteration, time.perf_counter() - began, squared_norm)
 
     def _take_overwritten(self) -> Mapping[int, torch.Tensor]:
-        """Return the values that the user's program wrote directly into trainable tensors, by tensor index.
-
-        They have arrived through `write`. The shard's received tensors are released.
-        """
+        """Take the values that the program wrote directly into trainable tensors, by tensor index."""
         written = self._take_written()
         if not written:
             return {}
@@ -337,21 +308,14 @@ def _entries_of(tensors: Mapping[str, torch.Tensor]) -> tuple[TensorEntry, ...]:
 
 
 def transfer_pieces(data: Buffer) -> list[tuple[int, int]]:
-    """Split `data` into messages to a shard's mirror, the shard that holds a copy of its state.
-
-    Returns the offset and size in bytes of each. Empty data gets one empty message.
-    """
+    """Return the offset and size of each message to a mirror. Empty data gets one empty message."""
     return list(split_bytes(len(data), shard.TRANSFER_BYTES)) or [(0, 0)]
 
 
 def _gradient_of(
     schema: Schema, dtype: torch.dtype, term: shard.MeanTerm, chunks: Sequence[torch.Tensor]
 ) -> WeightedGradient:
-    """Build the shard's slice of an accepted gradient from its `chunks`, in the layout of `schema`.
-
-    `term` gives the gradient's weight and scale, and the tensors that it lacks. `dtype` is used only if there
-    are no chunks.
-    """
+    """Build an accepted gradient from its `chunks`. `dtype` is used only if there are none."""
     flat = ChunkedArray(chunks or [torch.empty(0, dtype=dtype)])
     if omitted := set(term.omitted):
         sent_schema = Schema(tuple(entry for entry in schema.trainable if entry.name not in omitted))

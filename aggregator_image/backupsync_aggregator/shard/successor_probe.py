@@ -10,12 +10,10 @@ from backupsync.zmq_client import ConnectionLost, Link
 
 
 class SuccessorProbe:
-    """Lets a shard whose aggregator has gone silent find out whether a newer aggregator has replaced it.
+    """Asks the job's address for the aggregator's attempt, over a second connection that never joins.
 
-    It asks the job's address for the aggregator's attempt number, which each replacement raises, over a
-    second connection that never joins. The shard keeps its parameters during the silence, since they may be
-    the last copy. But an aggregator on a dead node closes no connection, and its successor cannot start
-    without the shard. The shard's event loop calls `check`, which waits for no answer.
+    A shard keeps its parameters during a silence, since they may be the last copy. But an aggregator on a
+    dead node closes no connection, and its successor cannot start without the shard.
     """
 
     def __init__(
@@ -24,11 +22,7 @@ class SuccessorProbe:
         hello: Callable[[str], shard.ShardHello],
         timeout_seconds: float,
     ) -> None:
-        """Set up a shard's check for whether a newer aggregator has replaced its own.
-
-        The check begins after `timeout_seconds` of silence. `hello` returns the shard's first handshake
-        message for an endpoint of the aggregator.
-        """
+        """Probe after `timeout_seconds` of silence. `hello` builds the handshake for an endpoint."""
         self._connector = connector
         self._hello = hello
         self._timeout_seconds = timeout_seconds
@@ -36,10 +30,7 @@ class SuccessorProbe:
         self._expires_at = 0.0
 
     def check(self, silent_seconds: float) -> None:
-        """Raise ConnectionLost if this shard's aggregator is silent, and a newer one has replaced it.
-
-        The job's address is asked only once `silent_seconds` exceeds the timeout.
-        """
+        """Raise ConnectionLost if a newer aggregator has replaced the silent one. This never waits."""
         is_silent = silent_seconds > self._timeout_seconds
         if not is_silent or time.monotonic() >= self._expires_at:
             self.close()
@@ -53,10 +44,7 @@ class SuccessorProbe:
         self._link = None
 
     def _probe_attempt(self) -> int:
-        """Ask which incarnation of the aggregator now runs at the job's address, without waiting.
-
-        Return its attempt number, which each replacement raises, or 0 if there is no answer yet.
-        """
+        """Return the attempt of the aggregator at the job's address, or 0 if there is no answer yet."""
         try:
             if self._link is None:
                 endpoint = self._connector.next_endpoint()

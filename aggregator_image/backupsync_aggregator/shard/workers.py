@@ -19,8 +19,7 @@ from backupsync_aggregator.network.transport import Link, Part, PeerUnreachable
 from backupsync_aggregator.store.incoming_gradients import all_finite
 
 _BURST: Final = 64
-"""The most messages from workers that a shard handles in a row before it checks for the aggregator's
-commands."""
+"""The most messages from workers in a row before a shard checks for the aggregator's commands."""
 
 _log = logging.getLogger(__name__)
 
@@ -33,18 +32,13 @@ class Connection:
     unsent: list[Sequence[Part]] = field(default_factory=list)
     """The messages that are queued until the worker has connected and authenticated."""
     version: int | None = None
-    """The iteration of the compressed parameters that the worker was last sent, from which the next deltas
-    start. None if it needs a full copy."""
+    """The iteration of the compressed parameters last sent, from which deltas start; None if none."""
     order: ParameterOrder | None = None
-    """The order in which the worker needs the parameters, if it starts its forward pass while they still
-    arrive; otherwise None."""
+    """The order in which the worker needs the parameters, if its forward pass overlaps their arrival."""
     discarded: int = -1
-    """The highest serial number among this worker's gradients that the aggregator has discarded. Chunks of
-    gradients up to that number are ignored."""
+    """The highest serial that the aggregator has discarded. Chunks up to it are ignored."""
     closing: bool = False
-    """Whether the aggregator has told the shard to end this worker's connection with a confirmation. If the
-    worker has yet to connect, the shard keeps the connection until it has, and has got its queued
-    messages."""
+    """Whether the connection ends once the worker has connected, and has got its queued messages."""
 
 
 @dataclass(slots=True)
@@ -57,15 +51,11 @@ class _Gradient:
 
 
 class WorkerServer:
-    """Receives workers' gradients for one part of the model, and sends messages to the workers.
-
-    It also sends messages to the mirror, the second shard that holds this part.
-    """
+    """Receives the workers' gradients for one part, and sends messages to them and to the mirrors."""
 
     def __init__(self, link: Link, wire: Callable[[], WireSpec], key: bytes, nonce: bytes) -> None:
         self.completed: list[tuple[int, bool]] = []
-        """The gradients that have arrived in full and are not yet reported to the aggregator, each as its
-        serial number and whether all its values are finite."""
+        """The serial of each complete gradient that is not yet reported, and whether it is finite."""
         self._link = link
         self._wire = wire
         """Returns the job's settings, whose dtype is known only once the shard holds its part."""
@@ -77,33 +67,23 @@ class WorkerServer:
         self._gradients: dict[int, _Gradient] = {}
 
     def connection(self, number: int) -> Connection:
-        """Return the worker connection with this number, creating it if it is new.
-
-        Either a command of the aggregator or the worker itself may be the first to use the number.
-        """
+        """Return or create a connection. The aggregator or the worker may be the first to use its number."""
         if number not in self._connections:
             self._connections[number] = Connection()
         return self._connections[number]
 
     def send(self, connection: Connection, messages: Sequence[Sequence[Part]]) -> None:
-        """Send encoded messages to a worker or mirror shard, or queue them until it has connected.
-
-        Messages to an unreachable peer are dropped, because a worker reports a broken connection to the
-        aggregator itself.
-        """
+        """Send encoded messages to a worker or mirror, or queue them until it has connected."""
         if connection.route is None:
             connection.unsent += messages
             return
+        # A worker reports a broken connection to the aggregator itself.
         with suppress(PeerUnreachable):
             for frames in messages:
                 self._link.send(connection.route, frames)
 
     def disconnect(self, command: shard.Disconnect) -> None:
-        """Forget a worker's connection.
-
-        With `command.confirm`, the worker is first told that no more messages follow. If it has not connected
-        yet, the connection is then kept until it has, so that it still gets its queued messages.
-        """
+        """Forget a connection; with `confirm`, only after it has got its queued messages and a LEAVE."""
         connection = self.connection(command.connection)
         if command.confirm:
             connection.closing = True
@@ -139,11 +119,7 @@ class WorkerServer:
         return matches(expected, attach.mac)
 
     def attach(self, route: bytes, attach: shard.Attach) -> None:
-        """Accept a worker or mirror shard whose `Attach` request was verified, and send its queued messages.
-
-        Raises Rejected if the ZeroMQ peer `route` is already attached, or the request's connection number,
-        which is valid only once, has been used before.
-        """
+        """Accept a verified peer, and send its queued messages. Raises Rejected for a second use."""
         number = attach.connection
         if number in self._closed or self.connection(number).route is not None or route in self._attached:
             raise Rejected(
@@ -166,11 +142,7 @@ class WorkerServer:
             del self._attached[route]
 
     def put(self, route: bytes, chunk: shard.GradientChunk | ParameterOrder, payload: Buffer) -> None:
-        """Store a chunk of a worker's gradient, or the order in which the worker wants its parameters.
-
-        Chunks of a gradient that the aggregator has discarded are ignored. Raises Rejected for a malformed
-        chunk.
-        """
+        """Store a chunk of a gradient, or the worker's order of parameters. Raises Rejected."""
         if isinstance(chunk, ParameterOrder):
             self._attached[route].order = chunk
             return
