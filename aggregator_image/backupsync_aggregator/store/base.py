@@ -48,10 +48,7 @@ class StoreBase(ABC):
         """Build the optimizer and the schedule from another description, and keep their state."""
 
     def adopt_optimizer(self, program_optimizer: OptimizerDescription) -> None:
-        """Continue a resumed job with its workers' optimizer, which may have been edited.
-
-        Raises CheckpointError if the saved state does not fit it.
-        """
+        """Continue with the workers' edited optimizer. Raises CheckpointError if the state does not fit."""
         saved = self.parameters.program_optimizer
         if saved is None or saved == program_optimizer:
             return
@@ -63,19 +60,11 @@ class StoreBase(ABC):
         self._change_optimizer(program_optimizer)
 
     def prepare(self, update: Apply) -> Prepared:  # noqa: ARG002
-        """Have the parameter shards average an update's gradients, without stepping the optimizer yet.
-
-        The result names the workers whose gradients lost a part with a failed shard, in which case this may
-        have to be repeated. A store without shards does nothing, and names none.
-        """
+        """Have any shards average an update's gradients without stepping, and name those that lost a part."""
         return Prepared()
 
     def apply(self, update: Apply) -> UpdateStats:
-        """Average the update's gradients, step the optimizer, and publish the new parameters.
-
-        The gradients are summed in the order of their `Contribution.place`, and are freed afterwards. Returns
-        the step's statistics, such as its learning rate and gradient norm.
-        """
+        """Average the gradients in the order of their `place`, step the optimizer, and free them."""
         parts = sorted(update.contributions, key=lambda part: part.place)
         held = [self.gradients.held(part.member, part.ticket) for part in parts]
         weighted = [
@@ -106,11 +95,7 @@ class StoreBase(ABC):
         return buffers is not None and self.parameters.buffers.were_written(buffers)
 
     def change_roles(self, member: MemberId, roles: Roles, added: Mapping[str, Buffer]) -> bool:
-        """Merge a worker's change of which tensors are trained or synchronized into the job's schema.
-
-        `added` has the initial bytes of new buffers. Returns whether the schema has changed. Raises Rejected
-        if the worker's tensors do not match the job's model.
-        """
+        """Merge a worker's roles and `added` buffers into the schema, and return whether it changed."""
         old = self.parameters.schema
         worker_schema = Schema(roles.schema)
         try:
@@ -134,10 +119,7 @@ class StoreBase(ABC):
         self.gradients.change_schema(schema, buffers.are_valid, lambda: buffers.section)
 
     def save_initial(self) -> None:
-        """Write the checkpoint of iteration 0, before any training.
-
-        Raises CheckpointError if that fails, and Fenced if a newer aggregator has taken over.
-        """
+        """Write the checkpoint of iteration 0. Raises CheckpointError or Fenced."""
         self._saver.save_or_raise(0, self.parameters)
 
     def save(self, iteration: int) -> bool:

@@ -18,8 +18,7 @@ class CopyRequest:
     part: int
     question: shard.CopyQuestion
     settled: threading.Event
-    """Set once the shard has replied to this request from the thread that writes a checkpoint, or once it is
-    clear that it never will."""
+    """Set once the shard has replied, or it is clear that it never will."""
     sent: PendingReply | None = None
 
 
@@ -33,11 +32,7 @@ class CopiedParts:
     """
 
     def __init__(self, links: ShardLinks, primaries: Sequence[ShardLink], wake: Callable[[], None]) -> None:
-        """Make the shards copy their parameters and optimizer state, for a checkpoint in the background.
-
-        `primaries` holds, for each part of the model, the connection to the shard that serves it. `wake`
-        makes the event loop call `exchange` soon, which sends the writing thread's requests to the shards.
-        """
+        """Make the `primaries` copy their state. `wake` makes the event loop call `exchange` soon."""
         self.primaries = primaries
         self._links = links
         self._wake = wake
@@ -47,21 +42,14 @@ class CopiedParts:
         self._send_to_all(shard.CopyState())
 
     def ask(self, index: int, question: shard.CopyQuestion) -> CopyRequest:
-        """Queue a request about the copy that a shard has made of its state for a checkpoint.
-
-        The event loop sends it to the shard that serves part `index` of the model. Pass the result to `wait`
-        for the reply.
-        """
+        """Queue a request about the copy of part `index`. Pass the result to `wait` for the reply."""
         request = CopyRequest(index, question, threading.Event())
         self._unsent.append(request)
         self._wake()
         return request
 
     def wait(self, pending: CopyRequest) -> tuple[shard.Reply, Buffer]:
-        """Block until a shard has answered a request about its copied state; return the reply and payload.
-
-        Raises WriteCancelled if the copies were released first.
-        """
+        """Block until the reply and its payload arrive. Raises WriteCancelled after `release`."""
         if not self._is_released:  # otherwise `release` has yet to see this request, and will settle it
             pending.settled.wait()
         if pending.sent is None or pending.sent.result is None:
@@ -69,10 +57,7 @@ class CopiedParts:
         return pending.sent.result
 
     def ask_all(self, questions: Iterable[shard.CopyQuestion]) -> list[shard.Reply]:
-        """Send one request about the copied state to each shard at once, and return their replies in order.
-
-        Raises WriteCancelled if the copies were released first.
-        """
+        """Ask each part one question at once, and return the replies in order. Raises like `wait`."""
         pending = list(map(self.ask, range(len(self.primaries)), questions))
         return [self.wait(request)[0] for request in pending]
 
@@ -89,10 +74,7 @@ class CopiedParts:
         self._unanswered = [request for request in self._unanswered if not request.settled.is_set()]
 
     def release(self) -> None:
-        """Make the shards free the state that they copied for a checkpoint, and cancel the open requests.
-
-        Call this once, before any part of the model moves to another shard.
-        """
+        """Free the copies and cancel the open requests. Call this once, before any part moves."""
         self._is_released = True
         while self._unsent:
             self._unsent.popleft().settled.set()

@@ -16,11 +16,7 @@ Store = InProcessStore | ShardedStore
 
 
 class StoreFactory(NamedTuple):
-    """Creates a job's parameter store, which holds the model's parameters and applies the updates.
-
-    The store is in the aggregator's own process, or split over several processes (shards). Call its `fill`
-    before using it, once any shards have connected.
-    """
+    """Creates a job's store. Call that store's `fill` before using it, once any shards have connected."""
 
     spec: JobSpec
     saver: Saver
@@ -28,10 +24,7 @@ class StoreFactory(NamedTuple):
     shards: ShardPlacement | None
 
     def from_worker(self, state: InitialState, program_optimizer: OptimizerDescription | None) -> Store:
-        """Create a new job's parameter store from the initial model that a worker has sent.
-
-        Raises BackupSyncError if the manifest does not fit the model.
-        """
+        """Create a new job's store. Raises BackupSyncError if the manifest does not fit the model."""
         if self.shards is None:
             return InProcessStore.from_worker(state, self.spec, program_optimizer, self.saver, self.threads)
         return ShardedStore.from_worker(state, self.spec, program_optimizer, self.shards, self.saver)

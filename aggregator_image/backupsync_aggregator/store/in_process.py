@@ -65,10 +65,7 @@ class InProcessStore(StoreBase):
         saver: Saver,
         threads: int,
     ) -> Self:
-        """Create a store from a worker's model. Raises BackupSyncError if the manifest does not fit it.
-
-        `saver` writes the checkpoints, and `threads` is the number of CPU threads for gradients and updates.
-        """
+        """Create a store from a worker's model. Raises BackupSyncError if the manifest does not fit it."""
         try:
             model = ModelState.initial(state.schema, spec, state.moving, state.frozen, program_optimizer)
         except (BackupSyncError, MemoryError):
@@ -79,11 +76,7 @@ class InProcessStore(StoreBase):
         return cls(model, saver, threads)
 
     def warm_start(self, source: WarmStartSource, at: float) -> tuple[str, Noticed | None]:
-        """Load the weights that a new job starts from, and their optimizer state if it fits.
-
-        Returns the model's SHA-256 (hex), and a warning with the timestamp `at` if optimizer state was not
-        reused, or else None.
-        """
+        """Load `source`; return the model's SHA-256 (hex), and any warning about its optimizer state."""
         model, warning = warm_start(source, self.parameters, at)
         self._load(model)
         return initial_digest(model), warning
@@ -120,10 +113,7 @@ class InProcessStore(StoreBase):
         self.parameters.change_optimizer(program_optimizer)
 
     def begin_evaluation(self, iteration: int) -> memoryview:
-        """Return the parameter bytes to send a worker for evaluation: the EMA's, if there is one.
-
-        They are also kept as the weights of `iteration`, in case they turn out to be the best so far.
-        """
+        """Return the bytes to evaluate, the EMA's if there is one, and hold them as a possible best model."""
         section = self.parameters.evaluation_section()
         state_dict = partial(named_tensors, self.parameters, section)
         self._saver.best.hold(state_dict, iteration, self.parameters.buffers.program_state())

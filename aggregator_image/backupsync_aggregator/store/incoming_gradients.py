@@ -43,8 +43,7 @@ class IncomingGradient:
     """The values of the chunks that have arrived, by offset."""
     finite: bool = True
     checks: list[Future[bool]] = field(default_factory=list)
-    """The checks of this gradient's large chunks for NaN and infinity, which run in other threads. Each
-    yields True if its chunk is finite."""
+    """Whether each large chunk is finite, as checked in other threads."""
     accepted: bool = False
     """Whether the gradient was accepted for an update, and so is kept until it has been averaged."""
     absent: tuple[int, ...] = ()
@@ -53,19 +52,16 @@ class IncomingGradient:
     metrics: dict[str, float] = field(default_factory=dict)
     metric_weights: dict[str, float] = field(default_factory=dict)
     pieces: Assembly | None = None
-    """Collects the chunks of the model's buffers, if the worker sends them ahead of the COMMIT message that
-    ends its gradient."""
+    """The chunks of the model's buffers, if the worker sends them ahead of its COMMIT."""
     buffers: Buffer | None = None
     """The model's buffers that came with the gradient; None if they are unchanged."""
     first_buffers: BufferCopy | None = None
     """In mode Async, the buffers with which the worker began, which updates may have changed since."""
     flat: ChunkedArray[torch.Tensor] = field(default_factory=lambda: ChunkedArray([]))
-    """The flattened gradient, in the dtype in which it was sent. It is empty until the worker has finished
-    sending it."""
+    """The flat gradient in the dtype in which it was sent; empty until it is complete."""
     complete: bool = False
     serial: int = 0
-    """In a job with parameter server shards, the serial number that identifies this gradient to the shards,
-    which receive its elements."""
+    """With shards, the number by which they know this gradient."""
 
 
 class IncomingGradients:
@@ -83,8 +79,7 @@ class IncomingGradients:
     ) -> None:
         self._checkers = ThreadPoolExecutor(threads - 1, "check") if threads > 1 else None
         self.discarded = 0
-        """The number of gradient chunks that were ignored, because they belonged to a mini-batch that was not
-        expected from their worker."""
+        """The number of chunks that were ignored, because they were not of their worker's current ticket."""
         self._wire = schema.wire_for(wire)
         self._buffers_are_valid = buffers_are_valid
         self._own_buffers: Callable[[], torch.Tensor] | None = None
@@ -106,11 +101,7 @@ class IncomingGradients:
     def expect(
         self, member: MemberId, iteration: int, ticket: int, memory: SharedMemory | None = None
     ) -> int | None:
-        """Prepare to receive a worker's gradient for the mini-batch `ticket`, and no other from that worker.
-
-        It arrives in chunks, or is written to the shared `memory`. Returns None; in a job with shards, the
-        subclass returns the serial number that identifies the gradient to them.
-        """
+        """Expect only the gradient of `ticket` from a worker. With shards, return its serial."""
         if memory is not None:
             self._copy_out(memory)
         self._receiving[member] = IncomingGradient(
@@ -126,11 +117,7 @@ class IncomingGradients:
         buffers_are_valid: Callable[[Buffer], bool],
         buffers: Callable[[], torch.Tensor],
     ) -> None:
-        """Switch to a new list of trainable and frozen tensors, `schema`, and convert the gradients held.
-
-        `buffers_are_valid` checks whether the model buffers sent with a gradient may be averaged. `buffers`
-        returns the job's current buffers, which fill in those that a converted gradient lacks.
-        """
+        """Switch to `schema`, and convert the held gradients; the job's `buffers` fill in what they lack."""
         self._layout = GradientLayout(schema, self._wire)
         self._buffers_are_valid = buffers_are_valid
         self._own_buffers = buffers
@@ -138,11 +125,7 @@ class IncomingGradients:
             self._convert_layout(gradient)
 
     def expect_schema(self, member: MemberId, iteration: int, ticket: int, schema: Schema) -> None:
-        """Expect a worker's gradient to follow `schema`, its new list of trainable and frozen tensors.
-
-        If the trainable tensors differ, the gradient is collected from the start, since no chunk of it has
-        been sent yet. Nothing happens unless `ticket` is the worker's current mini-batch.
-        """
+        """Expect the gradient of a worker's current `ticket`, of which nothing was sent yet, in `schema`."""
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (iteration, ticket):
             return
@@ -155,10 +138,7 @@ class IncomingGradients:
             gradient.memory = None
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
-        """Store a chunk of a worker's gradient, or of the model buffers that it sends with it.
-
-        A chunk for any but the worker's current mini-batch is ignored. Raises Rejected if it is malformed.
-        """
+        """Store a chunk of the current ticket's gradient or buffers. Raises Rejected if it is malformed."""
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (chunk.iteration, chunk.ticket):
             self.discarded += 1
@@ -180,18 +160,14 @@ class IncomingGradients:
             gradient.finite = all_finite(values)
 
     def can_commit(self, member: MemberId, commit: Commit) -> bool:  # noqa: ARG002
-        """Whether a worker's COMMIT message, which ends its gradient, can be handled now.
-
-        Without shards this is always True, because the chunks arrive before it on the same connection.
-        """
+        """Whether a COMMIT can be handled now. Without shards, its chunks have always arrived before it."""
         return True
 
     def commit(self, member: MemberId, commit: Commit, payload: Buffer | None) -> tuple[bool, bool]:
-        """Finish receiving a worker's gradient and keep it; return whether it is (complete, finite).
+        """Finish receiving a gradient, and return whether it is (complete, finite). Raises Rejected.
 
-        `commit` is the message that ends the gradient, and `payload` holds any model buffers sent in it. A
-        gradient for any but the worker's current mini-batch is not kept, and counts as incomplete. Raises
-        Rejected if the message is malformed.
+        `payload` has any buffers. A gradient for any but the worker's current ticket is incomplete, and not
+        kept.
         """
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (commit.iteration, commit.ticket):
@@ -230,10 +206,7 @@ class IncomingGradients:
         return self._held[member, ticket]
 
     def settle(self, member: MemberId, ticket: int, *, accepted: bool) -> None:
-        """Keep a fully received gradient for the update if it is `accepted`, and otherwise free it.
-
-        Once accepted, it stays until `release`.
-        """
+        """Keep a complete gradient until `release` if it is `accepted`, and otherwise free it."""
         if gradient := self._held.get((member, ticket)):
             gradient.accepted |= accepted
             if not gradient.accepted:
@@ -284,10 +257,7 @@ class IncomingGradients:
             )
 
     def _separate_buffers(self, gradient: IncomingGradient, memory: SharedMemory | None) -> Buffer:
-        """Return the model buffers that a worker sent in chunks or shared `memory`, apart from its COMMIT.
-
-        COMMIT is the message that ends a gradient. The result is empty if no buffers have arrived.
-        """
+        """Return the buffers that came in chunks or shared `memory`; empty if none have arrived."""
         pieces = gradient.pieces
         gradient.pieces = None
         if memory is not None and pieces is None:
@@ -323,9 +293,6 @@ class IncomingGradients:
 
 
 def all_finite(values: torch.Tensor) -> bool:
-    """Whether no element is NaN or infinite.
-
-    A finite sum proves it in one cheap pass. The exact check runs only if the sum is not finite, which an
-    overflow can also cause, especially in float16.
-    """
+    """Whether no element is NaN or infinite."""
+    # A finite sum proves it in one cheap pass. But a sum can also overflow, especially in float16.
     return math.isfinite(values.sum()) or all(map(math.isfinite, values.aminmax()))
