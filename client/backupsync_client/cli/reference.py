@@ -40,7 +40,7 @@ For the rest, you must select a backend:
 
 | option | selects |
 |---|---|
-| `--local`, optionally with `--state-dir DIRECTORY` | the jobs that `backupsync run` started on this machine |
+| `--local`, optionally with `--state-dir DIRECTORY` | the jobs that `backupsync run` started here |
 | `--cluster`, `--context CONTEXT`, `--kubeconfig FILE` or `-n NAMESPACE` | the jobs on that cluster |
 | `BACKUPSYNC_TARGET=cluster` or `=local` in the environment | that backend, unless an option overrides it |
 
