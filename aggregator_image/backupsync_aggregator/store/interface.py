@@ -23,10 +23,7 @@ from backupsync_aggregator.tensors.learning_rate import LearningRate
 
 
 class GradientReceiver(Protocol):
-    """Receives workers' gradients, and holds them until they are applied or dropped.
-
-    Its methods raise Rejected for a malformed message, and that error is sent back to the worker.
-    """
+    """Holds workers' gradients until they are applied or dropped. A malformed message raises Rejected."""
 
     discarded: int
 
@@ -37,42 +34,22 @@ class GradientReceiver(Protocol):
     def expect(
         self, member: MemberId, iteration: int, ticket: int, memory: SharedMemory | None
     ) -> int | None:
-        """Prepare to receive a worker's gradient for the mini-batch `ticket`, and no other from that worker.
-
-        `memory` is the shared memory to which the worker may write it instead of sending chunks. Returns the
-        serial number under which the worker must send it to the shards, or None in a job without shards.
-        """
+        """Expect only the gradient of `ticket`, in chunks or `memory`. With shards, return its serial."""
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
-        """Store one chunk of a worker's gradient, or of the model buffers that it sends with it.
-
-        `chunk` is the message and `payload` its data. A chunk for any but the worker's current mini-batch is
-        ignored. Raises Rejected if the data is missing or malformed.
-        """
+        """Store a chunk of a gradient or its buffers, unless it is not of the worker's current ticket."""
 
     def can_commit(self, member: MemberId, commit: Commit) -> bool:
-        """Whether a worker's COMMIT message, which ends its gradient, can be handled now.
-
-        It must wait while shards have yet to receive their parts of a gradient that could still be accepted.
-        """
+        """Whether a COMMIT can be handled now, or must wait for the shards to receive its gradient."""
 
     def commit(self, member: MemberId, commit: Commit, payload: Buffer | None) -> tuple[bool, bool]:
-        """Finish receiving a gradient; return whether all of it arrived, and whether it is finite.
-
-        `commit` is the message that ends the gradient, and `payload` holds any model buffers sent in it.
-        """
+        """Finish receiving a gradient, with any buffers in `payload`; return if it is (complete, finite)."""
 
     def take_resent(self) -> GradientResent | None:
-        """Remove and return the next notice that a worker has resent a gradient, or None if there is none.
-
-        A worker resends the part of its gradient that was lost in a shard's failover.
-        """
+        """Return the event for the next gradient that was resent after a failover, or None."""
 
     def settle(self, member: MemberId, ticket: int, *, accepted: bool) -> None:
-        """Keep a fully received gradient for the update if it is `accepted`, and otherwise free it.
-
-        `ticket` identifies the gradient's mini-batch.
-        """
+        """Keep a fully received gradient for the update if it is `accepted`, and otherwise free it."""
 
     def abandon(self, member: MemberId, iteration: int, ticket: int) -> None:
         """Discard the partly received gradient of the mini-batch `ticket`, which the worker has given up."""
@@ -82,10 +59,7 @@ class GradientReceiver(Protocol):
 
 
 class PublishedParameters(Protocol):
-    """The current parameters in the form in which they are sent to workers.
-
-    With shards, the bytes that it returns hold only the model's buffers, because the shards send the rest.
-    """
+    """The current parameters as they are sent to workers. With shards, its bytes are only the buffers."""
 
     schema: Schema
     updates: int
@@ -115,10 +89,7 @@ class PublishedParameters(Protocol):
         """The SHA-256 of the frozen tensors, by which a worker's own copy is recognized as identical."""
 
     def published(self) -> memoryview:
-        """Return the packed bytes of the trainable tensors and the buffers, to send to workers.
-
-        They stay unchanged while the view is referenced.
-        """
+        """Return the moving section, which stays unchanged while the view is referenced."""
 
     def frozen_section(self) -> memoryview:
         """Return the packed bytes of the model's frozen tensors; empty if shards hold them."""
@@ -133,7 +104,7 @@ class PublishedParameters(Protocol):
 class ParameterStore(Protocol):
     """Holds a job's parameters and gradients, and applies updates, in this process or on shards.
 
-    It decides nothing: the training state machine says which gradients make an update.
+    It decides nothing: the round says which gradients make an update. Saving raises Fenced after a takeover.
     """
 
     @property
@@ -157,54 +128,31 @@ class ParameterStore(Protocol):
         """The learning-rate schedule and the gradient noise estimate."""
 
     def prepare(self, update: Apply) -> Prepared:
-        """Make the shards average an update's gradients, as the first phase of that update.
-
-        `apply` can then step the optimizer even if a shard is lost meanwhile. The result names the workers
-        whose gradients a shard's failover has left incomplete, if any. Without shards, this does nothing.
-        """
+        """Have any shards average the gradients, so that `apply` can step even if one is lost meanwhile."""
 
     def apply(self, update: Apply) -> UpdateStats:
-        """Average the update's gradients, step the optimizer and publish the new parameters.
-
-        Returns the step's statistics, such as its learning rate and gradient norm.
-        """
+        """Average the update's gradients, step the optimizer and publish the new parameters."""
 
     def wrote_model(self, member: MemberId, ticket: int) -> bool:
         """Whether the program wrote to buffers or parameters for a gradient that has arrived whole."""
 
     def change_roles(self, member: MemberId, roles: Roles, added: Mapping[str, Buffer]) -> bool:
-        """Adopt a worker's change of which tensors are trained or synchronized, such as an unfrozen layer.
-
-        `added` has the initial bytes of new buffers. Returns whether the job's schema has changed. Raises
-        Rejected if the tensors do not match the job's model.
-        """
+        """Adopt a worker's roles and `added` buffers; return if the schema changed. Raises Rejected."""
 
     def adopt_optimizer(self, program_optimizer: OptimizerDescription) -> None:
         """Continue with the workers' optimizer. Raises CheckpointError if the saved state does not fit it."""
 
     def save(self, iteration: int) -> bool:
-        """Write a checkpoint; return whether that succeeded.
-
-        Raises Fenced if a newer aggregator has taken over the checkpoint directory.
-        """
+        """Write a checkpoint; return whether that succeeded."""
 
     def save_when_due(self, iteration: int) -> None:
-        """Write a checkpoint if the job's checkpoint interval calls for one.
-
-        Raises Fenced if a newer aggregator has taken over the checkpoint directory.
-        """
+        """Write a checkpoint if the job's checkpoint interval calls for one."""
 
     def save_model(self, iteration: int) -> bool:
-        """Write the final model files; return whether that succeeded.
-
-        Raises Fenced if a newer aggregator has taken over the checkpoint directory.
-        """
+        """Write the final model files; return whether that succeeded."""
 
     def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the packed parameters to evaluate, and keep them in case they are the best model."""
 
     def repeat_evaluation(self, state_dict: Tensors) -> memoryview:
-        """Return the bytes to send a worker so that it evaluates the earlier parameters in `state_dict`.
-
-        With shards, these are only the buffers, and the shards are sent their slices of the rest.
-        """
+        """Return the bytes to send a worker so that it evaluates the earlier parameters in `state_dict`."""

@@ -33,11 +33,7 @@ class SchedulePosition:
         replay_file: str | None,
         batches_per_epoch: Callable[[], int | None] = lambda: None,
     ) -> None:
-        """Restore the learning-rate schedule's position from a checkpoint's `progress`; {} for a new job.
-
-        `replay_file` is the trace of a run to replay, whose schedule is then followed. `batches_per_epoch`
-        returns the current number, which may differ from the checkpoint's.
-        """
+        """Restore the position from a checkpoint's `progress`, or follow the schedule of `replay_file`."""
         self._spec = spec
         saved = progress.get("schedule", {})
         self._workers: int | None = saved.get("workers")
@@ -50,22 +46,17 @@ class SchedulePosition:
         size = spec.training.batch_size
         self._saved_batch_size: int = progress.get("batching", {}).get("batch_size", size)
         self._batch_size: int = saved.get("batch_size", self._saved_batch_size) if self._examples else size
-        """The batch size with which the job started. The learning-rate schedule counts mini-batches of this
-        size, even after a resume with another."""
+        """The batch size with which the job started."""
         self._per_epoch: int | None = saved.get("batches_per_epoch") if spec.training.epochs else None
         """The mini-batches per epoch, in a job that ends by epochs."""
         self._current_per_epoch = batches_per_epoch
         self._replayed = Path(replay_file) if replay_file else None
         self._rate: LearningRate | None = None
         self.pace: Pace | None = None
-        """The length of the learning-rate schedule, and how far it advances with each iteration, as written
-        to the trace. None until `configure`."""
+        """The schedule's length and its advance per iteration, for the trace; None until `configure`."""
 
     def configure(self, store: ParameterStore, batches_per_epoch: int | None) -> None:
-        """Fit the learning-rate schedule of `store` to the job's length, and move it to the job's progress.
-
-        Raises ManifestError if the schedule needs the job's length, and that is unknown.
-        """
+        """Fit the schedule to the job's length and progress. Raises ManifestError if it lacks a length."""
         training = store.spec.training
         self._rate = store.rate
         if training.epochs and batches_per_epoch and not self._per_epoch:
@@ -90,19 +81,13 @@ class SchedulePosition:
         store.rate.follow([(0, self.pace)], store.parameters.updates, self._gradients)
 
     def _batch_weight(self) -> float:
-        """Return how many of the job's original mini-batches a current one counts as in the LR schedule.
-
-        That is 1 unless the job has resumed with another batch size or dataset length.
-        """
+        """Return how many of the job's original mini-batches a current one counts as in the schedule."""
         if self._per_epoch and (current := self._current_per_epoch()):
             return self._per_epoch / current  # an epoch's short last mini-batch counts in full
         return self._spec.training.batch_size / self._batch_size
 
     def warnings(self, store: ParameterStore, at: float) -> list[Noticed]:
-        """Return the warnings about the learning rate and its schedule, as trace lines.
-
-        `at` is their timestamp. There are none if a trace is being replayed.
-        """
+        """Return the warnings about the learning rate and its schedule; none in a replay."""
         if self._replayed is not None:
             return []
         training = store.spec.training

@@ -24,39 +24,30 @@ from backupsync_aggregator.store.sharded_model import divide
 from backupsync_aggregator.tensors.job_optimizer import job_optimizer, only_elementwise, only_from_torch
 
 CPU_PROCESS_BYTES: Final = 192 * MEBIBYTE
-"""The memory assumed for an aggregator or shard process before it holds a model, with torch's CPU build: the
-172Mi that it takes, plus room for the code that is in use."""
+"""A process without a model, with torch's CPU build: its 172Mi, and room for the code that is in use."""
 GPU_PROCESS_BYTES: Final = 352 * MEBIBYTE
-"""The memory assumed for an aggregator or shard process before it holds a model, with a GPU build of torch.
-Such a process takes 332Mi."""
+"""The same with a GPU build of torch, with which it takes 332Mi."""
 OLDEST_GPU_PROCESS_BYTES: Final = 272 * MEBIBYTE
-"""The memory assumed for a process before it holds a model, with the CUDA build of torch 2.6, which takes
-82Mi less than that of 2.16. Other GPU builds get `GPU_PROCESS_BYTES`."""
+"""The same with the CUDA build of torch 2.6, which takes 82Mi less than that of 2.16."""
 IMPORTED_CODE_BYTES: Final = 208 * MEBIBYTE
-"""The extra memory assumed for a process that imports an optimizer from another package or from the program.
-torch's compiler, which its base class imports, takes 92Mi, timm another 43Mi, and Transformers 70Mi."""
+"""For importing another package's optimizer. torch's compiler, which its base class imports, takes 92Mi, timm
+another 43Mi, and Transformers 70Mi.
+"""
 TRANSFER_BUFFER_BYTES: Final = 32 * MEBIBYTE
-"""The memory assumed for tensor pieces in flight between the aggregator and its shards, in one direction. The
-aggregator both receives and sends that much."""
+"""For the tensor pieces in flight between the aggregator and its shards, in one direction."""
 PIECEWISE_STEP_BYTES: Final = 32 * MEBIBYTE
-"""The extra memory reserved for a shard with an elementwise optimizer, such as Adam. It updates slices of the
-tensors on several threads, so its peak varies from run to run."""
+"""For a shard that updates slices on several threads, so that its peak varies from run to run."""
 OBJECT_STORE_BYTES: Final = 192 * MEBIBYTE
-"""The extra memory assumed for a process that uses an object store: its client library, and up to 150Mi of an
-upload."""
+"""For an object store's client library, and up to 150Mi of an upload."""
 FRAGMENTATION: Final = 1.05
-"""The factor by which the memory estimate increases the size of the tensors. The allocator keeps freed
-blocks, and cannot always reuse them for blocks of another size."""
+"""The allocator keeps freed blocks, and cannot always reuse them for blocks of another size."""
 TINY_BYTES: Final = 80 * MEBIBYTE
-"""A job gets no warning about memory if neither its aggregator nor any shard holds more bytes of tensors than
-this at its peak. That much fits into the Helm chart's request of 256Mi, beside the process's 172Mi."""
+"""No warning is needed for tensors that fit into the chart's 256Mi, beside the process's 172Mi."""
 _ROUNDING_MEBIBYTES: Final = 16
 _KEPT_DELTAS: Final = 4
-"""How many compressed parameter updates the memory estimate counts: three that are kept for workers that are
-behind, and the one being computed."""
+"""Three compressed updates are kept for workers that are behind, and one is being computed."""
 _WHOLE_TENSOR_COPIES: Final = 2
-"""How many temporary copies of the largest tensor are assumed for an optimizer that is not elementwise, and
-so must update each tensor as a whole: one for the mean gradient, and one for the update."""
+"""An optimizer that updates whole tensors needs the largest twice: for the mean and for the update."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,20 +60,16 @@ class _Sizes:
     gradients: int
     """The bytes of the incoming gradients, one from each worker."""
     mean: int
-    """The bytes of the mean gradient. It exists as a whole only if it is sent on to a mirror (a shard's
-    standby copy). Otherwise this is 0."""
+    """The mean gradient, which exists as a whole only if it is sent on to a mirror."""
     quantized: int
-    """In a job with compressed transfers, the bytes of the parameter server's copy of the parameters as
-    workers have them, that is, rounded by the compression."""
+    """With compression, the copy of the parameters as workers have them."""
     deltas: int
     master_weights: int
-    """The bytes of the float32 copies that the optimizer updates in place of bfloat16 and float16 parameters.
-    Other parameters are updated directly."""
+    """The float32 copies that the optimizer updates in place of 16-bit parameters."""
     optimizer: int
     moving_average: int
     evaluated: int
-    """The bytes held for an evaluation: the moving average of the weights, which is sent to the evaluating
-    worker, and the parameters that are kept for `stopWhen` and `checkpoint.best`."""
+    """The moving average that is being evaluated, and what `stopWhen` and `checkpoint.best` keep."""
     step_temporaries: int
 
     @property
@@ -93,20 +80,13 @@ class _Sizes:
 
     @property
     def mirrored(self) -> int:
-        """The bytes that a mirror, the standby copy of a shard, needs.
-
-        It steps its own optimizer with the mean gradient from the shard that serves the workers.
-        """
+        """The bytes that a mirror needs to step its own optimizer with its primary's mean gradient."""
         next_quantized = self.quantized
         return self.state + self.mean + next_quantized + self.deltas + self.evaluated + self.step_temporaries
 
     @property
     def served(self) -> int:
-        """The bytes that the aggregator or a shard needs to train and serve workers.
-
-        That is what a shard's standby copy needs, plus the incoming gradients and the previous iteration's
-        parameters, which may still be on their way to late workers.
-        """
+        """The bytes that the aggregator or a shard needs to train and serve workers."""
         still_sent_to_late_workers = self.parameters
         return self.mirrored + self.gradients + still_sent_to_late_workers
 
@@ -117,10 +97,7 @@ class _Sizes:
 
     @property
     def background_checkpoint(self) -> int:
-        """The bytes needed to serve workers while a checkpoint is written from a copy of the state.
-
-        Frozen tensors need no copy.
-        """
+        """The bytes for serving while a copy of the state, without the frozen tensors, is written."""
         return self.served + self.checkpoint_copies + self.state - self.frozen
 
     @property
@@ -137,12 +114,7 @@ def estimate_memory(
     mirrors_per_shard: int = 1,
     program_optimizer: OptimizerDescription | None = None,
 ) -> MemoryNeeds:
-    """Estimate the peak memory of the aggregator's pod and of each shard's pod, for this model.
-
-    `schema` lists the model's tensors, and `workers` includes the backup workers. `mirrors_per_shard` is the
-    most standby copies of other shards' parameters that one shard holds. The estimate covers writing a
-    checkpoint and replacing a shard.
-    """
+    """Estimate the pods' peak memory for N + b `workers`, also in a checkpoint or a shard's replacement."""
     optimizer = job_optimizer(spec, schema, program_optimizer)
     optimizer_bytes = _optimizer_bytes_per_element(spec, schema, program_optimizer)
     whole = _sizes(spec, schema, workers, optimizer, optimizer_bytes)
@@ -168,15 +140,11 @@ def estimate_memory(
 def copy_fits(
     spec: JobSpec, schema: Schema, workers: int, program_optimizer: OptimizerDescription | None = None
 ) -> bool:
-    """Return whether the job's estimated peak memory leaves room to write checkpoints in the background.
-
-    That needs a copy of the weights and optimizer state. Shards that keep standby copies of each other always
-    have room for one. Otherwise only a mostly frozen model may, whose memory peaks while it is loaded.
-    `schema` lists the model's tensors, and `workers` includes the backup workers.
-    """
+    """Return whether the estimated peak leaves room for a copy of the state, for background writes."""
     shards = spec.aggregation.shard_replicas
     if shards and spec.has_mirrors:  # a shard has room to fill a mirror from such a copy
         return True
+    # Otherwise only a mostly frozen model may have room, because its memory peaks while it is loaded.
     if schema.section_bytes(schema.frozen) <= schema.section_bytes(schema.moving):
         return False
     optimizer = job_optimizer(spec, schema, program_optimizer)
@@ -218,11 +186,7 @@ def _aggregator_peak(spec: JobSpec, schema: Schema, whole: _Sizes, workers: int)
 
 
 def _shard_peak(spec: JobSpec, parts: list[_Sizes], mirrors_per_shard: int) -> int:
-    """Return the most bytes that a shard may need, given the sizes of the model's `parts`, one per shard.
-
-    A shard may also hold standby copies of `mirrors_per_shard` other parts. Any shard may get the largest
-    parts, as the placement of those copies depends on the nodes.
-    """
+    """Return the most bytes that a shard may need. Depending on the nodes, any may get the largest parts."""
     largest, second, *others = sorted(parts, key=lambda part: part.served, reverse=True)
     if spec.has_mirrors:
         copy_in_transit = largest.state
@@ -285,10 +249,7 @@ def _master_bytes(entries: Iterable[TensorEntry]) -> int:
 def _optimizer_bytes_per_element(
     spec: JobSpec, schema: Schema, program_optimizer: OptimizerDescription | None
 ) -> dict[str, float]:
-    """Return the bytes of optimizer state per element of each trainable tensor, by name.
-
-    The same ratio holds for a shard's slice of the tensor.
-    """
+    """Return each trainable tensor's bytes of optimizer state per element, which hold for slices too."""
     sizes = optimizer_state_bytes(spec, schema, program_optimizer)
     return {entry.name: sizes[entry.name] / max(1, elements(entry)) for entry in schema.trainable}
 
@@ -316,10 +277,7 @@ def _process_bytes() -> int:
 
 
 def _with_process(spec: JobSpec, tensor_bytes: int, other_bytes: int) -> int:
-    """Return the MiB of a process with these tensors and other allocations, including its own overhead.
-
-    The overhead is assumed rather than measured, so every run gives the same value.
-    """
+    """Return the MiB of a process. Its overhead is assumed, so that every run gives the same value."""
     total = _process_bytes() + other_bytes + FRAGMENTATION * tensor_bytes
     if spec.addresses:
         total += OBJECT_STORE_BYTES

@@ -84,8 +84,7 @@ class ShardCheckpoints:
             {entry.name: str(position) for position, entry in enumerate(part.trainable)}
             for part in partition.parts
         ]
-        """For each shard, the index of each of its trainable tensors, by name. The keys of that shard's
-        optimizer state contain these indexes."""
+        """For each shard, the position of each trainable tensor, as in the keys of its optimizer state."""
 
     def fetch(self, entry: TensorEntry) -> torch.Tensor:
         """Read one whole parameter from the shards, in the dtype in which a checkpoint stores it."""
@@ -93,10 +92,7 @@ class ShardCheckpoints:
         return copy_in(b"".join(read(self._parts, ranges))).view(dtype).view(shape)
 
     def scatter(self, writer: Writer, key: str, entry: TensorEntry, value: torch.Tensor) -> None:
-        """Send each shard its slice of a tensor that has the shape of the parameter `entry`.
-
-        The shards store their slices under the name `key`.
-        """
+        """Send each shard, under `key`, its slice of a tensor that has the shape of `entry`."""
         for index, part in self._slices(entry, value):
             writer.write(index, key, part, state_dtype(entry))
 
@@ -128,13 +124,10 @@ class ShardCheckpoints:
     def save(
         self, own: SavedState, buffer_section: bytes, folder: str, copied: CopiedParts | None = None
     ) -> CheckpointContents:
-        """Save the shards' state for the checkpoint in `folder`; return what the aggregator must write there.
+        """Save the shards' live or `copied` state in `folder`; return what the aggregator must write.
 
-        The shards write their own files if they all can. Otherwise the result streams their tensors, which
-        must then be read in order. `own` is the aggregator's part of the state. `buffer_section` is the
-        model's buffers in their wire format, which is saved only if the job compresses its transfers. With
-        `copied`, snapshots that the shards took earlier are saved instead of their live state, and this may
-        run on another thread.
+        Unless all shards can write their own files, the result streams their tensors, which must be read in
+        order. `own` is the aggregator's state, and `buffer_section` is saved only with compression.
         """
         parts: ShardParts | CopiedParts = copied or self._parts
         schema = self._schema
@@ -195,10 +188,7 @@ class ShardCheckpoints:
         return states
 
     def _write_on_shards(self, folder: str, copied: CopiedParts | None) -> dict[str, str]:
-        """Make each shard write its checkpoint file; return the digests by file name, or {} if any cannot.
-
-        With `copied`, the shards write snapshots that they took earlier instead of their live state.
-        """
+        """Make each shard write its file; return the digests by file name, or {} if any cannot."""
         live = [part.primary for part in self._parts.all] if copied is None else copied.primaries
         if not all(link.hello.writes_checkpoints and not link.write_failed for link in live):
             return {}
@@ -220,10 +210,7 @@ class ShardCheckpoints:
         return {name: reply.digest for name, reply in zip(names, replies, strict=True)}
 
     def _save_current(self, questions: Sequence[shard.Save]) -> list[shard.Reply] | None:
-        """Ask the shards to save their live state for a checkpoint, and return their replies.
-
-        Returns None if a shard has failed over to its standby replica meanwhile.
-        """
+        """Have the shards save their live state, and return their replies; None after a failover."""
         try:
             with self._parts.without_failover():  # the old primary may still be writing its file
                 return self._parts.ask_all(questions)
@@ -234,12 +221,7 @@ class ShardCheckpoints:
     def _index(
         self, remote: Mapping[str, _RemoteTensor], document: dict[str, Any], digests: dict[str, str]
     ) -> CheckpointContents:
-        """Return the aggregator's share of a checkpoint for which the shards have written their own files.
-
-        Its metadata is `document`, extended with where the pieces of each tensor in `remote` are stored.
-        Bytes that no shard has go into the aggregator's own file, unless they are all zero. `digests` has the
-        digest of each shard's file, by file name.
-        """
+        """Return the aggregator's files, which say where the pieces of the `remote` tensors are stored."""
         own: dict[str, torch.Tensor] = {}
 
         def stored(key: str, piece: ByteRange | bytes) -> StoredPiece:
@@ -306,11 +288,7 @@ class ShardCheckpoints:
     def _gather_optimizer(
         self, listed: Sequence[shard.Reply]
     ) -> tuple[dict[str, _RemoteTensor], dict[str, Any]]:
-        """Combine the shards' lists of their optimizer state into that of the whole model.
-
-        Returns where each tensor's bytes are, and the non-tensor state. Scalars such as step counts are equal
-        on all shards, so they are taken from the first.
-        """
+        """Combine the shards' optimizer states. Scalars are equal on all, and are taken from the first."""
         states: dict[tuple[int, str], dict[str, TensorEntry]] = {}
         for index, reply in enumerate(listed):
             for tensor in reply.tensors:
@@ -337,10 +315,6 @@ class ShardCheckpoints:
 
 
 def _is_volume_full(folder: str, error: str) -> bool:
-    """Whether a shard's write `error` means that the checkpoint volume is full.
-
-    The aggregator shares that volume and space may be freed, so this does not show that the shard can never
-    write.
-    """
+    """Whether the shared volume is full, which does not show that the shard can never write."""
     is_on_volume = folder.startswith(SCRATCH)
     return is_on_volume and error.endswith(tuple(map(os.strerror, NO_SPACE_ERRORS)))

@@ -24,11 +24,9 @@ from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 _BACKLOG_BYTES: Final = 256 * 1024 * 1024
 _MIN_BACKLOG_MEANS: Final = 4
 _MAX_BACKLOG_MEANS: Final = 1000
-"""The most mean gradients that may queue for a new mirror while it still receives its primary's state,
-however small they are. Training waits if the mirror falls further behind."""
+"""The most means that queue for a mirror that is being filled. Training waits if it falls further."""
 _WRITER_POLL_MS: Final = 2
-"""How often the event loop checks for requests from the thread that writes a checkpoint, while training waits
-for that write."""
+"""How often the loop checks for the writing thread's requests, while training waits for it."""
 
 _log = logging.getLogger(__name__)
 
@@ -43,13 +41,11 @@ class Mirror:
 
     link: ShardLink
     mean: int
-    """The sequence number of the newest mean gradient that this standby copy has received from its primary
-    shard. For a new copy, that of the last mean in the state that it is being sent."""
+    """The number of the newest mean that it has received, or that is in the state it is being sent."""
     filled: bool
     connection: int | None = None
     failure: tuple[str, PendingReply] | None = None
-    """If the mirror has reported an error, its text and a ping that was then sent to the primary. The mirror
-    is dropped only once the primary answers, because otherwise it may be the last copy."""
+    """A reported error, and a ping to the primary. Until that answers, the mirror may be the last copy."""
 
 
 @dataclass(eq=False, slots=True)
@@ -61,8 +57,7 @@ class Part:
     nonce: bytes = b""
     mirrors: list[Mirror] = field(default_factory=list)
     starting: PendingReply | None = None
-    """The unanswered ping to a shard that has just taken over this part of the model, or None. Workers and
-    mirrors are told to connect to that shard only after it has answered."""
+    """The ping to a new primary. Workers and mirrors are told to connect only after it has answered."""
 
     @property
     def holders(self) -> list[ShardLink]:
@@ -96,8 +91,7 @@ class ShardParts:
         self.count = links.count
         self.timings = ShardTimings()
         self.all: list[Part] = []
-        """The parts into which the model's parameters are divided among the shards, by index; empty until
-        `assign` is called."""
+        """The parts by index; empty until `assign` is called."""
         self.connection_numbers = count()
         self.on_report: Callable[[int, shard.Report], None] = lambda *_: None
         self.on_moved: Callable[[Part], None] = lambda _: None
@@ -106,16 +100,12 @@ class ShardParts:
         self._copied: CopiedParts | None = None
         self._means = count(1)
         self._mean = 0
-        """The sequence number of the last mean gradient with which the shards may step. Only a mirror that
-        has received it can take over from its primary."""
+        """The number of the last mean with which shards may step. Only a mirror that has it can take over."""
         links.on_report = self._on_report
         links.awaited = self._silent_last_copies
 
     def assign(self) -> None:
-        """Make each shard the primary of the part of the model with its index, before any tensor is sent.
-
-        Raises ShardLost if a shard is missing.
-        """
+        """Make each shard the primary of its own part. Raises ShardLost if a shard is missing."""
         available = self.links.available()
         if missing := [index for index in range(self.count) if index not in available]:
             raise ShardLost(
@@ -154,20 +144,14 @@ class ShardParts:
             self.links.send(link, shard.ForPart(index, message), payload)
 
     def ask(self, index: int, question: shard.Question) -> PendingAnswer:
-        """Send a request to the shard that serves part `index` of the model, without awaiting its reply.
-
-        A request that changes the trainable tensors or the optimizer also goes to the part's standby copies.
-        """
+        """Ask a part's primary without waiting. A change of roles or optimizer also goes to its mirrors."""
         part = self.all[index]
         is_change = isinstance(question, shard.ChangeRoles | shard.ChangeOptimizer)
         asked = part.holders if is_change else [part.primary]
         return PendingAnswer(part, question, {link: self.links.ask(link, index, question) for link in asked})
 
     def wait(self, pending: PendingAnswer) -> tuple[shard.Reply, Buffer]:
-        """Block until a shard answers the request that `ask` returned as `pending`; return reply and payload.
-
-        After a failover, the request is sent again, to the shard that has taken over.
-        """
+        """Block until the reply and its payload arrive. After a failover, the new primary is asked."""
         part, question, replies = pending
         while True:
             if part.primary not in replies:
@@ -178,10 +162,7 @@ class ShardParts:
 
     @contextmanager
     def without_failover(self) -> Iterator[None]:
-        """Return a context in which waiting for a shard raises PartMoved if any shard fails over.
-
-        It is for work that the shard which takes over could not continue.
-        """
+        """Make waiting raise PartMoved at a failover, for work that a new primary could not continue."""
         self._pinned = [part.nonce for part in self.all]
         try:
             yield
@@ -189,19 +170,12 @@ class ShardParts:
             self._pinned = None
 
     def ask_all(self, questions: Iterable[shard.Question]) -> list[shard.Reply]:
-        """Send the i-th request to the shard that serves part i of the model; return the replies in order.
-
-        All requests are sent before any reply is awaited.
-        """
+        """Ask each part one question at once, and return the replies in order."""
         pending = list(map(self.ask, range(self.count), questions))
         return [self.wait(answer)[0] for answer in pending]
 
     def average(self, terms: tuple[shard.MeanTerm, ...], mean_bytes: int) -> None:
-        """Tell the shards to average the gradients `terms`, and wait until their mirrors have the mean.
-
-        A new mirror is waited for only if it has fallen too far behind. `mean_bytes` is the size of one
-        shard's mean. Raises PartMoved if a shard fails over meanwhile.
-        """
+        """Have the shards average `terms`, and wait until their mirrors have the mean. Raises PartMoved."""
         if not self._spec.has_mirrors:
             self.links.command(shard.Average(terms))
             return
@@ -223,12 +197,10 @@ class ShardParts:
     # ---- the copy for a checkpoint
 
     def copy_state(self, wake: Callable[[], None]) -> CopiedParts | None:
-        """Make each primary shard copy its state for a checkpoint, and return a handle to read the copies.
+        """Make each primary copy its state for a checkpoint; None if one has no room for that.
 
-        The thread that reads them calls `wake` to make the event loop send its requests. A shard has room for
-        one such copy, which it also needs to send its state to a new mirror. So the result is None while a
-        mirror is receiving that state or a shard serves several parts of the model, and the copies are
-        released as soon as any part moves or gets a new mirror.
+        A shard has room for one copy, which it also needs to fill a mirror or to serve a second part. So the
+        copies are released as soon as any part moves or gets a new mirror.
         """
         primaries = [part.primary for part in self.all]
         each_serves_one_part = len(set(primaries)) == len(primaries)
@@ -239,10 +211,7 @@ class ShardParts:
         return self._copied
 
     def serve_copy(self) -> bool:
-        """Briefly relay requests and replies between the thread that writes a checkpoint and the shards.
-
-        Returns False if the shards hold no copy of their state for a checkpoint.
-        """
+        """Briefly relay the writing thread's requests and replies; False if the shards hold no copy."""
         if self._copied is None:
             return False
         self.links.poll(_WRITER_POLL_MS)
@@ -258,11 +227,7 @@ class ShardParts:
     # ---- mirrors
 
     def add_mirror(self, part: Part, link: ShardLink, *, keeps_training: bool) -> None:
-        """Make the shard `link` a new mirror (standby copy) of `part`, and start sending it the part's state.
-
-        With `keeps_training`, the primary shard sends a snapshot of its state, so updates can continue
-        meanwhile. Otherwise, call `wait_for_fills` before the next update.
-        """
+        """Start to fill a new mirror. Unless it `keeps_training`, `wait_for_fills` before an update."""
         self.release_copy()
         mirror = Mirror(link, self._mean, filled=False)
         part.mirrors.append(mirror)
@@ -274,21 +239,14 @@ class ShardParts:
             self._poll()
 
     def drop(self, part: Part, mirror: Mirror) -> None:
-        """Remove a mirror of `part`, and tell its shard to free the copy.
-
-        A shard that was merely unresponsive does so when it recovers.
-        """
+        """Remove a mirror, and tell its shard to free the copy, at the latest when it recovers."""
         part.mirrors.remove(mirror)
         self.links.send(mirror.link, shard.ForPart(part.index, shard.Drop()))
         if mirror.connection is not None:
             self.links.command(shard.Disconnect(mirror.connection), urgent=False)
 
     def hand_over(self, part: Part, link: ShardLink, *, keeps_copy: bool) -> None:
-        """Make the shard `link` the primary of `part`, which serves that part of the model to workers.
-
-        Call `check` next, which waits until it serves. `link` must be an up-to-date mirror. With
-        `keeps_copy`, the old primary becomes a mirror.
-        """
+        """Make the up-to-date mirror `link` the primary. Call `check` next, which waits until it serves."""
         self.release_copy()
         old = part.primary
         current = self.up_to_date(part)
@@ -306,10 +264,7 @@ class ShardParts:
         self._serve(part)
 
     def check(self) -> None:
-        """Fail over from the shards that have failed, and wait until each new primary shard has answered.
-
-        Raises ShardLost if the last copy of a part of the model is gone.
-        """
+        """Fail over from failed shards, and wait until each new primary has answered."""
         while True:
             self.links.check()
             if self._copied is not None:
@@ -348,11 +303,7 @@ class ShardParts:
         )
 
     def _check_primary(self, part: Part) -> None:
-        """If the primary shard of `part` is lost or unresponsive, let another shard take over.
-
-        An unresponsive primary is replaced only by a shard that answers, because it may hold the last copy.
-        Raises ShardLost if it is lost and none can take over.
-        """
+        """Replace a lost primary. A silent one may be the last copy, so it needs a mirror that answers."""
         old = part.primary
         links = self.links
         if not links.is_suspected(old):

@@ -17,23 +17,16 @@ from backupsync_aggregator.network.shard_links import ShardLink
 from backupsync_aggregator.store.shard_parts import Mirror, Part, ShardParts
 
 _MIN_GAIN: Final = 0.1
-"""The fraction of the iteration time that must be saved by moving a slow shard's part of the model to another
-shard. Otherwise the move is undone, because that shard has to serve two parts meanwhile."""
+"""A slow shard's move is undone unless it saves this share, as another shard then serves two parts."""
 _RETRY_SECONDS: Final = 600.0
 _RETRY_WINDOWS: Final = 100
-"""How many measurement windows (periods of at least 10 iterations) must pass, in addition to
-`_RETRY_SECONDS`, before a slow shard gets its part of the model back to be measured again. It may have
-recovered, which shows only while it serves workers."""
+"""After both, a slow shard gets its part back. It may have recovered, which shows only while it serves."""
 
 _log = logging.getLogger(__name__)
 
 
 class _SlowShard(NamedTuple):
-    """A shard whose part of the model was moved away because it was slow.
-
-    It records when that happened (as a time and as the number of the timing window), and how long an
-    iteration took before.
-    """
+    """A shard whose part was moved away for being slow, and how long an iteration took before."""
 
     link: ShardLink
     since: float
@@ -42,17 +35,13 @@ class _SlowShard(NamedTuple):
 
 
 class ShardPlacement:
-    """Decides which shards serve and mirror each part of the model, and moves the parts there.
-
-    Its methods raise ShardLost if the last copy of a part is lost meanwhile.
-    """
+    """Decides which shards serve and mirror each part, and moves the parts there. Raises ShardLost."""
 
     def __init__(self, parts: ShardParts, spec: JobSpec) -> None:
         self.parts = parts
         self._spec = spec
         self._nodes = [""] * parts.count
-        """The name of the Kubernetes node on which each shard was last seen, by shard index; "" if
-        unknown."""
+        """The node on which each shard was last seen, by index; "" if unknown."""
         self._slow: _SlowShard | None = None
 
     def is_proven_slow(self, link: ShardLink) -> bool:
@@ -60,10 +49,7 @@ class ShardPlacement:
         return link.slow and self._slow is not None and self.parts.timings.windows > self._slow.window
 
     def most_mirrors(self) -> int:
-        """Return the most parts of the model of which any one shard is meant to keep a standby copy (mirror).
-
-        Returns 0 in a job without mirrors, and while a shard is missing.
-        """
+        """Return the most mirrors that one shard is meant to keep; 0 while a shard is missing."""
         available = self.parts.links.available()
         if not self._spec.has_mirrors or len(available) < self.parts.count:
             return 0
@@ -76,11 +62,7 @@ class ShardPlacement:
             self._add_copies(keeps_training=False)
 
     def after_update(self) -> None:
-        """Create missing standby copies (mirrors) of the model's parts, and move parts to their shards.
-
-        A part leaves a shard that is terminating, replaced or slow. Call this directly after an update, when
-        no gradient is on its way to the shards.
-        """
+        """Add missing mirrors and move parts. Call this right after an update, when no gradient is sent."""
         self.parts.timings.iteration_ended(time.monotonic())
         if self._spec.has_mirrors:
             self._check_slow()
@@ -89,19 +71,13 @@ class ShardPlacement:
         self._move(only_urgent=False)
 
     def during_iteration(self) -> None:
-        """Add missing standby copies (mirrors) of the model's parts, and move parts off terminating shards.
-
-        Unlike `after_update`, this may be called in the middle of an iteration.
-        """
+        """Add missing mirrors, and move parts off terminating shards, even within an iteration."""
         if self._spec.has_mirrors:
             self._add_copies(keeps_training=True)
             self._move(only_urgent=True)
 
     def _wanted(self) -> list[list[ShardLink]]:
-        """Return, for each part of the model, the available shards that should hold it.
-
-        The first should serve the workers, and a second one keeps a standby copy.
-        """
+        """Return for each part the available shards that should hold it, its primary first."""
         available = self.parts.links.available()
         for index, link in available.items():
             self._nodes[index] = link.hello.node or ""
@@ -122,10 +98,7 @@ class ShardPlacement:
             self.parts.wait_for_fills()
 
     def _is_filling_mirror(self, link: ShardLink) -> bool:
-        """Whether a shard is still sending its state to a new mirror.
-
-        It serves one new mirror at a time, because each needs memory for a copy of that state.
-        """
+        """Whether a shard is filling a mirror. It fills one at a time, as each needs a copy of its state."""
         return any(not mirror.filled for part in self.parts.served_by(link) for mirror in part.mirrors)
 
     def _move(self, *, only_urgent: bool) -> None:
@@ -180,11 +153,7 @@ class ShardPlacement:
                 links.dismiss(link, Leave("fenced", detail))
 
     def _check_slow(self) -> None:
-        """Mark the shard that delays iterations most as slow, so that its part of the model is moved away.
-
-        The mark is removed unless iterations are faster by `_MIN_GAIN` in the next timing window (at least 10
-        iterations and 3 s). It is removed in any case once `_RETRY_SECONDS` and `_RETRY_WINDOWS` have passed.
-        """
+        """Mark the shard that delays iterations most as slow, or remove the mark if the move is no gain."""
         timings = self.parts.timings
         now = time.monotonic()
         slow = self._slow

@@ -31,8 +31,7 @@ from backupsync_aggregator.store.shard_parts import Part, PartMoved, ShardParts
 from backupsync_aggregator.store.sharded_model import ShardedModel
 
 _RETRY_TIMEOUTS: Final = 3
-"""The time, as a multiple of `wire.timeoutSeconds`, within which a worker that still cannot reach a shard
-reports that again. After a longer pause, its earlier reports no longer count."""
+"""Within this many `wire.timeoutSeconds`, a worker that still cannot reach a shard reports again."""
 
 _log = logging.getLogger(__name__)
 
@@ -45,15 +44,11 @@ class _Failures(NamedTuple):
 
 
 class WorkerConnections:
-    """The aggregator's record of each worker's connection to the parameter shards.
-
-    It tells workers where the shards are, and the shards which parameters to send to which worker.
-    """
+    """Tells workers where the shards are, and the shards which parameters to send to which worker."""
 
     def __init__(self, parts: ShardParts, model: ShardedModel) -> None:
         self.notify: Callable[[MemberId, ShardMoved], bool] = lambda *_: False
-        """Tells a worker that another shard now serves a part of the model. Returns False if the worker is
-        not connected."""
+        """Tells a worker that a part has moved. Returns False if the worker is not connected."""
         self._parts = parts
         self._links = parts.links
         self._model = model
@@ -79,21 +74,13 @@ class WorkerConnections:
         self.outdated = set(self._connections)
 
     def announce(self, part: Part, serials: Mapping[int, int]) -> None:
-        """Tell all workers that another shard now serves `part`, a portion of the model's parameters.
-
-        `serials` maps a worker's connection number to the serial number of the gradient that it must send
-        again to that shard. A worker that cannot be told must reconnect to all shards.
-        """
+        """Tell all workers that `part` has moved, and by connection the `serials` to send again."""
         for member, number in self._connections.items():
             if not self.notify(member, ShardMoved(part.index, part.address, serials.get(number))):
                 self.outdated.add(member)
 
     def prepare_result(self, member: MemberId) -> None:
-        """Ping the shards before they send the final parameters to a worker that joins after the job's end.
-
-        Nothing else watches them by then, and the ping lets a lost shard's mirror (its standby copy) take
-        over. It does nothing in a job without mirrors.
-        """
+        """Ping the shards for a worker that joins after the end, so that a lost one's mirror takes over."""
         if member not in self._connections and self._model.spec.has_mirrors:
             with suppress(ShardLost):  # the worker warns, and the job has still succeeded
                 self._parts.ask_all(repeat(shard.Ping()))
@@ -123,32 +110,23 @@ class WorkerConnections:
         exact: bool = False,
         written: bool = False,
     ) -> None:
-        """Make every shard send a worker its slice of the trainable, frozen or averaged (EMA) parameters.
+        """Make every shard send a worker its slice of a section; `exact` turns compression off.
 
-        `exact` turns compression off. With `written`, the shards send an earlier iteration's parameters in
-        place of the EMA, to repeat their evaluation after a resume. The aggregator must have written those to
-        them.
+        With `written`, they send the earlier parameters that the aggregator has written, to repeat an
+        evaluation.
         """
         self._links.command(
             shard.SendParameters(self._connections[member], section, iteration, exact, written)
         )
 
     def disconnect(self, member: MemberId, *, confirm: bool = False) -> None:
-        """End a worker's connection to the shards.
-
-        With `confirm`, each shard first tells the worker that it has sent all of its final parameters.
-        """
+        """End a worker's connection. With `confirm`, each shard first says that it has sent everything."""
         self.outdated.discard(member)
         if (number := self._connections.pop(member, None)) is not None:
             self._links.command(shard.Disconnect(number, confirm), urgent=confirm)
 
     def record_failure(self, member: MemberId, message: ShardUnreachable, live_workers: int) -> bool:
-        """Handle a worker's report that it cannot reach a shard; return whether it should reconnect.
-
-        A report about a connection that has already been replaced returns False. A shard that most workers
-        have long been unable to reach is given up. Raises ShardLost if no other shard can take over from one
-        that is gone or given up.
-        """
+        """Return whether a worker should reconnect, and give up a shard that most workers cannot reach."""
         if self._connections.get(member) != message.connection or message.shard >= self._links.count:
             return False
         self._parts.wait(self._parts.ask(message.shard, shard.Ping()))
@@ -167,10 +145,7 @@ class WorkerConnections:
         self._failures.pop(member, None)
 
     def _count_cut_off(self, member: MemberId, link: ShardLink) -> int:
-        """Record that a worker cannot reach the shard `link`; return how many workers are cut off from it.
-
-        A worker counts once it has kept failing for longer than `wire.timeoutSeconds`.
-        """
+        """Record a failure to reach `link`, and count the workers that have failed for over a timeout."""
         now = time.monotonic()
         timeout = self._model.spec.aggregation.wire.timeout_seconds
         recent = now - _RETRY_TIMEOUTS * timeout
@@ -196,19 +171,14 @@ class _Transfer:
     connection: int
     iteration: int
     arrived: dict[int, float] = field(default_factory=dict)
-    """The monotonic time at which each shard reported that it had received its whole slice of the gradient.
-    The key is the index of the portion of the parameters that the shard serves."""
+    """By part, the monotonic time at which its shard reported that it had its whole slice."""
     finite: bool = True
     layout: Schema | None = None
-    """The tensor schema with which the worker sent the gradient; None until the worker has finished sending
-    it."""
+    """The schema with which the worker sent the gradient; None until it has finished."""
 
 
 class ShardedGradients(IncomingGradients):
-    """Tracks gradients that workers send straight to the shards.
-
-    Only their scalars, such as the loss, and the model's buffers reach the aggregator.
-    """
+    """Tracks gradients that go straight to the shards. Only scalars and buffers reach the aggregator."""
 
     def __init__(self, parts: ShardParts, model: ShardedModel, workers: WorkerConnections) -> None:
         super().__init__(model.schema, model.spec.aggregation.wire, model.buffers.are_valid)
@@ -221,18 +191,13 @@ class ShardedGradients(IncomingGradients):
         self._newest_serials: dict[MemberId, int] = {}
         self._holders: dict[bytes, frozenset[int]] = {}
         self._resending: dict[MemberId, IncomingGradient] = {}
-        """By worker, the gradients that had been accepted when a shard failed over, and whose slice the
-        worker must send again to the new shard."""
+        """By worker, the accepted gradient whose slice it must send again after a failover."""
         parts.on_moved = self._on_moved
 
     def expect(
         self, member: MemberId, iteration: int, ticket: int, memory: SharedMemory | None = None
     ) -> int:
-        """Prepare to track the gradient that a worker will send to the shards for the mini-batch `ticket`.
-
-        Any gradient that it was still sending is discarded. Returns the serial number under which the worker
-        must send the new one. `memory` is only passed on to the base class, for gradients in shared memory.
-        """
+        """Discard a worker's unfinished gradient, and return the serial for that of `ticket`."""
         self._discard(self._receiving.get(member))
         super().expect(member, iteration, ticket, memory)
         serial = next(self._serials)
@@ -242,10 +207,7 @@ class ShardedGradients(IncomingGradients):
         return serial
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
-        """Store a chunk of the model buffers that a worker sends with its gradient.
-
-        Raises Rejected if it is malformed, or is a chunk of the gradient itself, which belongs on the shards.
-        """
+        """Store a chunk of the buffers. Raises Rejected for a gradient's, which belongs on the shards."""
         if isinstance(chunk, Chunk):
             raise Rejected(
                 RefusalCode.MALFORMED,
@@ -255,10 +217,7 @@ class ShardedGradients(IncomingGradients):
         super().put(member, chunk, payload)
 
     def on_report(self, index: int, report: shard.Report) -> None:
-        """Record a shard's report of which gradients it has received, and how long its optimizer steps took.
-
-        `index` identifies the portion of the parameters that the shard serves.
-        """
+        """Record which gradients the shard of part `index` has received, and its optimizer steps."""
         for step in report.steps:
             self._timings.stepped(step.iteration, index, step.seconds, time.monotonic())
         for serial, finite in report.gradients:
@@ -275,10 +234,8 @@ class ShardedGradients(IncomingGradients):
         self._workers.announce(part, serials)
 
     def prepare(self, update: Apply, average: Callable[[tuple[shard.MeanTerm, ...]], None]) -> Prepared:
-        """Call `average` with the update's gradients, if the shards still have all of them in full.
-
-        Otherwise, as after a failover, the incomplete ones are no longer accepted. The result names their
-        workers, and those among them that can send their gradient again.
+        """Call `average` if the shards have all gradients in full. Otherwise take the incomplete
+        ones back.
         """
         parts = sorted(update.contributions, key=lambda part: part.place)
         held = [(part.member, self.held(part.member, part.ticket)) for part in parts]
@@ -303,20 +260,12 @@ class ShardedGradients(IncomingGradients):
         return Prepared(incomplete, resending)
 
     def _can_resend(self, member: MemberId, gradient: IncomingGradient) -> bool:
-        """Whether a worker can send this gradient to the shards again.
-
-        A worker keeps a gradient only until its next mini-batch. It must also not have reconnected to the
-        shards since it first sent it.
-        """
+        """Whether the worker still has this gradient, which is its newest, and the same connection."""
         is_newest = self._newest_serials.get(member) == gradient.serial
         return is_newest and self._workers.is_open(member, self._transfers[gradient.serial].connection)
 
     def take_resent(self) -> GradientResent | None:
-        """Return the event for one gradient that a worker had to send again after a shard's failover.
-
-        A gradient is returned once it has arrived in full, or its iteration is over. Returns None if there is
-        no such gradient.
-        """
+        """Return the event for a resent gradient that has arrived or whose iteration is over, or None."""
         for member, gradient in self._resending.items():
             if (member, gradient.ticket) not in self._held:
                 continue
@@ -329,30 +278,20 @@ class ShardedGradients(IncomingGradients):
         return self._has_arrived(gradient) and self._transfers[gradient.serial].finite
 
     def record_arrival(self, index: int, serial: int, *, finite: bool) -> None:
-        """Note that a shard has received its whole slice of the gradient with the number `serial`.
-
-        `index` identifies the portion of the parameters that the shard serves. `finite` is False if the slice
-        has a NaN or an infinity.
-        """
+        """Note that the shard of part `index` has received its whole slice of a gradient."""
         if (transfer := self._transfers.get(serial)) is not None:
             transfer.arrived[index] = time.monotonic()
             transfer.finite = transfer.finite and finite
 
     def can_commit(self, member: MemberId, commit: Commit) -> bool:
-        """Whether a worker's COMMIT message, which ends its gradient, can be handled now.
-
-        That is so once every shard has received its slice, or if the gradient is late or unexpected.
-        """
+        """Whether every shard has received its slice, or the gradient is late or unexpected."""
         gradient = self._receiving.get(member)
         if gradient is None or (gradient.iteration, gradient.ticket) != (commit.iteration, commit.ticket):
             return True
         return gradient.iteration < self._model.updates or self._has_arrived(gradient)
 
     def _term(self, part: Contribution) -> shard.MeanTerm:
-        """Return what the shards need to know to include an accepted gradient in the mean.
-
-        That is its serial number, its weight and scale, and the parameters for which it has no values.
-        """
+        """Return what the shards need to know to include an accepted gradient in the mean."""
         gradient = self.held(part.member, part.ticket)
         schema = self._layout.schema
         trainable = schema.trainable
@@ -376,10 +315,7 @@ class ShardedGradients(IncomingGradients):
             self._discard(self._receiving.pop(member))
 
     def leave(self, member: MemberId) -> None:
-        """End a worker's shard connection and discard its partial gradient; complete ones are kept.
-
-        A gradient that it still had to send again after a shard's failover is discarded too.
-        """
+        """End a worker's shard connection, and discard its gradients that are not complete."""
         self._discard(self._receiving.pop(member, None))
         self._newest_serials.pop(member, None)
         if (gradient := self._resending.pop(member, None)) is not None:
@@ -387,10 +323,7 @@ class ShardedGradients(IncomingGradients):
         self._workers.disconnect(member)
 
     def _collect(self, member: MemberId, gradient: IncomingGradient, _: SharedMemory | None, /) -> bool:
-        """Return whether a gradient that the worker has finished sending has reached all its shards.
-
-        A late gradient counts as complete, because it will be dropped anyway.
-        """
+        """Whether a gradient has reached all its shards, or is late and will be dropped anyway."""
         transfer = self._transfers[gradient.serial]
         transfer.layout = gradient.layout.schema
         gradient.finite = transfer.finite

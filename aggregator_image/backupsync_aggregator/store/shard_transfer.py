@@ -18,8 +18,7 @@ from backupsync_aggregator.store.shard_parts import ShardParts
 
 _IN_FLIGHT_BYTES: Final = 8 * shard.TRANSFER_BYTES
 _IN_FLIGHT_READS: Final = 256
-"""The most read requests to shards that may be unanswered at once. This is too few to fill a connection's
-send queue, which would make that shard count as lost."""
+"""Too few unanswered reads to fill a send queue, which would make that shard count as lost."""
 _Pending = TypeVar("_Pending")
 
 
@@ -48,20 +47,13 @@ def whole(part: int, entry: TensorEntry) -> ByteRange:
 
 
 def section_ranges(key: str, pieces: Iterable[Piece]) -> Iterator[ByteRange | bytes]:
-    """Yield, in order, the byte ranges on the shards that together make up a packed array of tensors.
-
-    Each shard stores its slices under `key`. The padding between tensors is on no shard, and is yielded as
-    zero bytes.
-    """
+    """Yield in order the shards' ranges of a packed section, and zero bytes for its padding."""
     for index, offset, size in pieces:
         yield bytes(size) if index is None else ByteRange(index, key, offset, size)
 
 
 def read(parts: PartReader[_Pending], ranges: Iterable[ByteRange | bytes]) -> Iterator[Buffer]:
-    """Read the byte `ranges` of tensors from the shards, and yield their contents in order.
-
-    Later ranges are requested ahead. An item that is already `bytes` is yielded as it is. Raises ShardLost.
-    """
+    """Yield the contents of `ranges` in order, requesting later ones ahead. Raises ShardLost."""
     queue: deque[tuple[_Pending | bytes, int]] = deque()
     in_flight = 0
 
@@ -93,20 +85,14 @@ def take(pieces: Iterator[Buffer], size: int) -> Iterator[Buffer]:
 
 
 class Writer:
-    """Sends tensors from the aggregator to the shards of the parameter server.
-
-    It pauses whenever the shards have yet to confirm too many bytes.
-    """
+    """Sends tensors to the shards, and pauses whenever they have yet to confirm too many bytes."""
 
     def __init__(self, parts: ShardParts) -> None:
         self._parts = parts
         self._unconfirmed: dict[int, int] = {}
 
     def write(self, part: int, key: str, tensor: torch.Tensor, dtype: torch.dtype | None = None) -> None:
-        """Send a tensor, under the name `key`, to the shards that hold part `part` of the model.
-
-        It is converted to `dtype` piece by piece. Raises ShardLost.
-        """
+        """Send a tensor to the shards that hold `part`, converted to `dtype` piece by piece."""
         dtype = dtype or tensor.dtype
         flat = tensor.reshape(-1)
         entry = entry_of(key, dtype, tensor.shape)
@@ -114,10 +100,7 @@ class Writer:
         self.write_bytes(part, entry, (bytes_of(flat[at : at + size].to(dtype)) for at, size in ranges))
 
     def write_bytes(self, part: int, entry: TensorEntry, pieces: Iterable[Buffer], offset: int = 0) -> None:
-        """Send consecutive bytes of the tensor `entry` to the shards that hold part `part` of the model.
-
-        The `pieces` start at byte `offset`. Bytes of the tensor that are never sent are zero.
-        """
+        """Send consecutive bytes of a tensor from `offset` on. Bytes that are never sent are zero."""
         if not math.prod(entry.shape):
             self._parts.send(part, shard.Write(entry, 0))
         for piece in pieces:

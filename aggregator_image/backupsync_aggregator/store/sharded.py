@@ -41,21 +41,15 @@ from backupsync_aggregator.tensors.training_spec_checks import refuse_infinite
 from backupsync_aggregator.tensors.update_plan import depends_on_norm, needs_norm, plan_update, record_noise
 
 _FEW_REPORTS: Final = 100
-"""The number of gradient arrivals per iteration (gradients times shards) up to which shards report each one
-at once. So few reports cost the aggregator too little to be worth batching."""
+"""Up to this many gradients times shards, reports cost too little to be worth batching."""
 _DELAY_SHARE: Final = 0.02
-"""The fraction of an iteration's duration for which a shard may delay reporting a gradient, in order to batch
-its reports. The delay also adds to that worker's measured step time."""
+"""The share of an iteration for which a report may wait, which adds to the worker's measured time."""
 _LONGEST_DELAY: Final = 0.1
 
 
 @dataclass(slots=True)
 class _NoiseProbe:
-    """A measurement of the gradient noise that still lacks the norm of the mean gradient.
-
-    The shards report their squared norms along with their optimizer step, so that the update need not wait
-    for them.
-    """
+    """A noise sample that awaits the mean's norm, which shards report so that the update need not wait."""
 
     iteration: int
     gradients: list[WeightedGradient]
@@ -63,19 +57,13 @@ class _NoiseProbe:
 
 
 class ShardedStore(StoreBase):
-    """A parameter store whose shards hold the parameters and run the optimizer.
-
-    Its methods raise ShardLost once the last copy of any part of the model is gone.
-    """
+    """A store whose shards hold the parameters and run the optimizer. Its methods raise ShardLost."""
 
     parameters: ShardedModel
     gradients: ShardedGradients
 
     def __init__(self, saved: SavedState, placement: ShardPlacement, saver: Saver) -> None:
-        """Create a store for the model in `saved`, which `fill` or `warm_start` must then send to the shards.
-
-        Raises ManifestError if the manifest does not fit the model.
-        """
+        """`fill` or `warm_start` must follow. Raises ManifestError if the manifest does not fit the model."""
         super().__init__(saver)
         self._saved: SavedState | None = saved
         self._parts = placement.parts
@@ -99,10 +87,7 @@ class ShardedStore(StoreBase):
         placement: ShardPlacement,
         saver: Saver,
     ) -> Self:
-        """Create a new job's sharded parameter store from the initial model that a worker has sent.
-
-        Raises ManifestError if the manifest does not fit the model.
-        """
+        """Create a store from a worker's model. Raises ManifestError if the manifest does not fit it."""
         schema = state.schema
         tensors = _views(state.moving, schema.moving) | _views(state.frozen, schema.frozen)
         if spec.aggregation.steps > 1 or spec.aggregation.wire.compresses:
@@ -113,21 +98,14 @@ class ShardedStore(StoreBase):
         return cls(saved, placement, saver)
 
     def fill(self) -> None:
-        """Send the model's state to the shards and their mirrors, unless they have it.
-
-        Raises CheckpointError if the state comes from a checkpoint that cannot be loaded.
-        """
+        """Send the state to the shards and their mirrors, unless they have it. Raises CheckpointError."""
         if self._saved is not None:
             self._load(self._take_saved())
         with self._saver.busy():
             self._placement.fill_mirrors()
 
     def warm_start(self, source: WarmStartSource, at: float) -> tuple[str, Noticed | None]:
-        """Fill the shards with the weights that a new job starts from, and their optimizer state if it fits.
-
-        Returns the model's SHA-256 (hex), and a warning with the timestamp `at` if optimizer state was not
-        reused, or else None.
-        """
+        """Load `source`; return the model's SHA-256 (hex), and any warning about its optimizer state."""
         warning = load_with_warm_start(source, self._take_saved(), self._load, at)
         return self.parameters.snapshot().digest("moving", "frozen"), warning
 
@@ -145,11 +123,7 @@ class ShardedStore(StoreBase):
         self._parts.on_report = self._on_report
 
     def prepare(self, update: Apply) -> Prepared:
-        """Make the shards average the update's gradients, and send their means to any mirror shards.
-
-        The result normally says that the optimizer step can follow. If gradients have lost a part because a
-        mirror took over from a failed shard, it names their workers instead.
-        """
+        """Make the shards average the update's gradients, and send their means to any mirrors."""
         mean_bytes = 4 * self.parameters.schema.gradient_elements // self._parts.count
         return self.gradients.prepare(update, lambda terms: self._parts.average(terms, mean_bytes))
 
@@ -195,23 +169,16 @@ class ShardedStore(StoreBase):
         return UpdateStats(plan.learning_rate, plan.scale, noise, bool(rescaled))
 
     def _report_delay(self, gradients: int) -> float:
-        """Return for how many seconds shards may delay reporting a gradient, to batch their reports.
-
-        That is 0 in a job with few reports. It is also 0 in simulated time, where a few processes compute the
-        gradients one after another.
-        """
+        """Return for how many seconds shards may delay reporting a gradient, to batch their reports."""
         previous = self._updated_at
         self._updated_at = time.monotonic()
+        # In virtual time, a few processes compute the gradients one after another.
         if previous is None or gradients * self._parts.count <= _FEW_REPORTS or len(self.shards) < gradients:
             return 0.0
         return min(_DELAY_SHARE * (self._updated_at - previous), _LONGEST_DELAY)
 
     def _finish_probe(self) -> NoiseSample | None:
-        """Record and return the previous update's gradient noise sample, using the shards' norms.
-
-        These have normally arrived, because a shard reports its step before any later gradient. Returns None
-        if that update took no sample, or if a norm is missing.
-        """
+        """Record the previous update's noise sample. A shard reports its norm before any later gradient."""
         probe = self._probe
         self._probe = None
         if probe is None or len(probe.squares) < self._parts.count:
@@ -233,21 +200,14 @@ class ShardedStore(StoreBase):
         self.parameters.change_optimizer(program_optimizer)
 
     def begin_evaluation(self, iteration: int) -> memoryview:
-        """Return the bytes of the model's buffers for a worker to evaluate; the shards send it the rest.
-
-        With `stopWhen` or `checkpoint.best`, the shards also keep these parameters until the result is known.
-        """
+        """Return the buffers to evaluate. The shards send the rest, and keep it if it may be the best."""
         if self.spec.watched:
             state_dict = self.parameters.snapshot(averaged=True).state_dict
             self._saver.best.hold(state_dict, iteration, self.parameters.buffers.program_state())
         return self.parameters.published()
 
     def repeat_evaluation(self, state_dict: Tensors) -> memoryview:
-        """Prepare to repeat an interrupted evaluation of the earlier model `state_dict`.
-
-        The shards get their slices of its parameters. Returns the bytes of its buffers, which the aggregator
-        sends to the worker itself.
-        """
+        """Send the shards their slices of an earlier `state_dict`, and return the bytes of its buffers."""
         schema = self.parameters.schema
         writer = Writer(self._parts)
         with self._saver.busy():

@@ -118,19 +118,12 @@ class _ShardedCopy:
 
 
 class ShardedModel:
-    """A model whose parameters and optimizer state are split across parameter server processes (shards).
-
-    Its buffers stay in the aggregator. A job without shards uses `ModelState` instead. Any call that reads
-    from the shards may raise ShardLost.
-    """
+    """What `ModelState` is without shards. Any call that reads from the shards may raise ShardLost."""
 
     quantized = shared_memory = None
 
     def __init__(self, parts: ShardParts, saved: SavedState) -> None:
-        """Decide which shard holds which parameters of the model in `saved`, without sending any yet.
-
-        `parts` gives access to the shards. Raises ManifestError if the manifest does not fit the model.
-        """
+        """Divide the model without sending it yet. Raises ManifestError if the manifest does not fit."""
         self.spec = saved.spec
         self.schema = saved.schema
         check_training(self.spec.training, self.schema, self.spec.aggregation.outer_optimizer)
@@ -142,8 +135,6 @@ class ShardedModel:
         self._parts = parts
         self.partition = divide(self.optimizer, self.schema, parts.count, allow_empty=parts.links.is_auto)
         self.state = ShardCheckpoints(parts, self.partition)
-        """Moves tensors between the aggregator and the shards, and saves and loads the shards'
-        checkpoints."""
         self._set_buffers({})
 
     @property
@@ -169,10 +160,7 @@ class ShardedModel:
         self._published = memoryview(bytes(bytes_of(self.buffers.section)))
 
     def frozen_section(self) -> memoryview:
-        """Return the frozen tensors' bytes that the aggregator itself sends to workers.
-
-        They are always empty, because the shards hold all frozen tensors.
-        """
+        """Return no bytes, because the shards hold all frozen tensors."""
         return memoryview(b"")
 
     def snapshot(self, *, averaged: bool = False) -> Snapshot:
@@ -200,18 +188,11 @@ class ShardedModel:
         self.frozen_digest = _frozen_digest(saved)
 
     def checkpoint(self, folder: str) -> CheckpointContents:
-        """Have the shards save their state in `folder`; return what the aggregator must write there.
-
-        Unless all shards can write their own files, the result streams their tensors too.
-        """
+        """Have the shards save their state in `folder`; return what the aggregator must write there."""
         return self.state.save(self._own_state(), bytes(self._published), folder)
 
     def copy(self, wake: Callable[[], None]) -> StateCopy | None:
-        """Have the shards copy their state, so that a checkpoint can be written in the background.
-
-        Returns None while they need their spare memory for something else. The writing thread calls `wake` to
-        make the event loop send its requests to the shards.
-        """
+        """Have the shards copy their state for a background write; None if they have no room now."""
         copied = self._parts.copy_state(wake)
         if copied is None:
             return None
@@ -226,10 +207,7 @@ class ShardedModel:
         return SavedState(self.spec, self.schema, document, copy_tensors(buffers))
 
     def change_roles(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
-        """Switch all shards to the tensor layout `schema`, as after parameters were frozen or unfrozen.
-
-        `added` has the values of its new buffers. Raises ManifestError if the manifest does not fit it.
-        """
+        """Switch all shards to `schema`, with the `added` buffers. Raises ManifestError."""
         check_training(self.spec.training, schema, self.spec.aggregation.outer_optimizer)
         before = {entry.name: entry for entry in self.schema.entries}
         values = dict(zip((entry.name for entry in self.schema.buffers), self.buffers.tensors(), strict=True))
@@ -281,10 +259,7 @@ def _refuse_coupled(optimizer: OptimizerDescription, shards: int) -> None:
 def divide(
     optimizer: OptimizerDescription, schema: Schema, shards: int, *, allow_empty: bool = False
 ) -> Partition:
-    """Decide which of the model's parameters, or slices of them, each parameter server shard holds.
-
-    Unless `allow_empty`, raises ManifestError if a shard would get none.
-    """
+    """Divide the model among `shards`. Unless `allow_empty`, raises ManifestError if one gets nothing."""
     whole = stepped_whole(optimizer)
 
     def can_slice(entry: TensorEntry) -> bool:
