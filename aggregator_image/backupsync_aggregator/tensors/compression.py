@@ -16,8 +16,7 @@ from backupsync.wire.schema import Schema, chunks
 
 _FLOAT32_BYTES: Final = 4
 _KEPT: Final = 3
-"""How many past compressed parameter updates are kept for workers that are behind. Four 8-bit ones would be
-as large as the full parameters, which a worker that is further behind gets instead."""
+"""The deltas kept for workers that are behind. Four 8-bit ones are as large as the full parameters."""
 
 
 class SentChunk(NamedTuple):
@@ -53,10 +52,7 @@ class QuantizedParameters:
         self._changes: deque[list[SentChunk]] = deque(maxlen=_KEPT)
 
     def follow(self, moving: Buffer) -> None:
-        """After an update, encode the compressed delta that workers add to their copy of the parameters.
-
-        It brings that copy as close as possible to the new exact values, `moving`.
-        """
+        """After an update, encode the delta that brings the workers' copy closest to the exact `moving`."""
         whole = []
         change = []
         for at, before, _ in self._whole:
@@ -72,11 +68,7 @@ class QuantizedParameters:
         self._changes.append(change)
 
     def versions(self, behind: int | None) -> list[list[SentChunk]]:
-        """Return what to send a worker whose parameters are `behind` updates old: deltas, oldest first.
-
-        Each delta is a list of chunks. If the worker has no parameters (None), is not behind, or is too far
-        behind, the result is one full copy.
-        """
+        """Return the deltas, oldest first, for a worker that is `behind`; or else one full copy."""
         if behind is None or not 0 < behind <= len(self._changes):
             return [self._whole]
         return list(self._changes)[-behind:]

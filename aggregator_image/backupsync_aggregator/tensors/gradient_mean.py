@@ -31,14 +31,11 @@ class WeightedGradient:
     scale: float
     """The factor by which this gradient is multiplied to clip it; 1 if it is not clipped."""
     absent: tuple[int, ...] = ()
-    """The indexes of the trainable tensors for which the worker's `.grad` was None. Their elements count as
-    zero."""
+    """The positions of the trainable tensors whose `.grad` was None. Their elements count as zero."""
     buffers: Buffer | None = None
-    """The packed bytes of the model's buffers that the worker sent with the gradient. None if the model has
-    none, or they are unchanged."""
+    """The packed buffers that came with the gradient; None if there are none, or they are unchanged."""
     weight: float | None = None
-    """The gradient's weight in the mean of an update, at least 0. If None, its number of examples is the
-    weight."""
+    """The gradient's weight in the mean, at least 0; None for its number of examples."""
     norm: float | None = None
     """The gradient's 2-norm before clipping, as its worker reported it; None if unknown."""
 
@@ -53,11 +50,9 @@ class _MeanPlace:
     """Where in a thread's scratch buffer the mean gradient of some tensors is written."""
 
     blocks: list[tuple[int, int, torch.Tensor]]
-    """The blocks in which the mean is computed. Each is the range [begin, end) of elements in the flat
-    gradient, and the view of the scratch buffer that receives their mean."""
+    """Each block's range [begin, end) in the flat gradient, and the view that receives its mean."""
     tensors: list[tuple[int, torch.Tensor]]
-    """For each tensor, its index among the trainable ones, and the view of the scratch buffer that holds its
-    mean gradient. The view is flat if it covers only part of the tensor."""
+    """Each tensor's position and the view of its mean, which is flat for only a part of the tensor."""
 
 
 class ScratchBuffer:
@@ -80,10 +75,7 @@ class ScratchBuffer:
         return place
 
     def _lay_out(self, parts: tuple[Part, ...]) -> _MeanPlace:
-        """Assign each tensor slice in `parts` its place in this buffer.
-
-        Slices that are adjacent in the flat gradient, which stores tensors in reverse order, stay adjacent.
-        """
+        """Assign each slice its place. Slices that are adjacent in the flat gradient stay adjacent."""
         tensors: dict[Part, torch.Tensor] = {}
         runs: list[tuple[int, int, int]] = []  # (begin, end) in the gradient, and the offset in the buffer
         used = 0
@@ -114,10 +106,7 @@ class GradientMean:
     """Weighted mean of clipped gradients, in float32, or in float64 for float64 gradients."""
 
     def __init__(self, schema: Schema, gradients: Sequence[WeightedGradient]) -> None:
-        """Set up the mean of `gradients`, which is computed only when it is read.
-
-        Raises ValueError if there are none, or if one has no examples or does not match `schema`.
-        """
+        """Set up a mean that is computed when it is read. Raises ValueError for invalid `gradients`."""
         if not gradients or any(gradient.examples < 1 for gradient in gradients):
             raise ValueError("an update needs at least one gradient, and each must cover at least 1 example")
         for gradient in gradients:
@@ -127,8 +116,7 @@ class GradientMean:
                 )
         self._schema = schema
         self._slots = schema.gradient[::-1]
-        """The location of each trainable tensor in the flat gradient, by tensor index. The gradient itself
-        stores the tensors in reverse order."""
+        """Each trainable tensor's slot in the flat gradient, which stores them in reverse order."""
         self._gradients = gradients
         weights = [gradient.share for gradient in gradients]
         total = sum(weights) or 1  # if all weights are 0, the mean is 0
@@ -142,8 +130,7 @@ class GradientMean:
         self.scale = 1.0
         """The factor by which the mean gradient is multiplied to clip its norm; 1 if it is not clipped."""
         self.largest: float | None = None
-        """The limit on the absolute value of each element of the mean gradient, or None for no clipping by
-        value."""
+        """The limit on each element's absolute value, if the mean is clipped by value."""
 
     def square(self, parts: tuple[Part, ...], scratch: ScratchBuffer) -> float:
         """Return the squared 2-norm of the mean gradient of the tensor slices `parts`, using `scratch`."""
@@ -153,11 +140,7 @@ class GradientMean:
     def take(
         self, parts: tuple[Part, ...] | None = None, scratch: ScratchBuffer | None = None
     ) -> list[torch.Tensor | None]:
-        """Compute the mean gradient of each tensor slice in `parts`, by default of every trainable tensor.
-
-        The results are views of `scratch`, if given. One is None if every worker's `.grad` for that tensor
-        was None; otherwise a missing one counts as zero.
-        """
+        """Compute the means of `parts`, or of all tensors, in any `scratch`; None where no worker had one."""
         if parts is None:
             parts = tuple(Part(position, 0, slot.size) for position, slot in enumerate(self._slots))
         if scratch is None:
@@ -180,11 +163,7 @@ class GradientMean:
         threads: int,
         on_progress: Callable[[int], None],
     ) -> None:
-        """Write the whole mean gradient into `flat`, with up to `threads` threads of `pool`.
-
-        `flat` is laid out as `Schema.gradient`. `on_progress` is called repeatedly with the number of leading
-        elements that are written. The mean's own clipping (`scale` and `largest`) is not applied.
-        """
+        """Write the unclipped mean into `flat`, and report how many leading elements are written."""
         cuts = even_cuts(len(flat))
         blocks = list(pairwise(cuts))
         write = self._lerp_pair if self._is_pair else self._weighted_sum
@@ -197,11 +176,7 @@ class GradientMean:
         run_in_order(write_block, blocks, pool, scratch, lambda done: on_progress(cuts[done]))
 
     def _lerp_pair(self, mean: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
-        """Write the weighted mean of two flat gradients' elements [start, stop) into `mean`, with `lerp`.
-
-        Both must be unclipped and have every tensor's `.grad`. `casts` is temporary memory for converting
-        16-bit elements.
-        """
+        """Write the mean of two unclipped, complete gradients. `casts` is for converting 16-bit elements."""
         first_gradient, second_gradient = self._gradients
         for begin, end, first in first_gradient.flat.between(start, stop):
             for at, to, second in second_gradient.flat.between(begin, end):
@@ -210,10 +185,7 @@ class GradientMean:
                 torch.lerp(*pair, self._weights[1], out=place)
 
     def _weighted_sum(self, total: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
-        """Write the weighted mean of the flat gradients' elements [start, stop) into `total`.
-
-        `casts` is temporary memory for converting 16-bit elements to the dtype of `total`.
-        """
+        """Write the mean of the elements [start, stop). `casts` is for converting 16-bit elements."""
         written = bool(self._gradients[0].absent)
         if written:
             total.zero_()
@@ -267,10 +239,7 @@ class LayoutConverter:
         self._target = target
 
     def gradient(self, flat: ChunkedArray[torch.Tensor]) -> ChunkedArray[torch.Tensor]:
-        """Return a worker's flat gradient, rearranged for a schema in which other tensors are trainable.
-
-        Tensors that are trainable only in that target schema are filled with zeros that use no memory.
-        """
+        """Return a flat gradient in the target schema, with zeros that use no memory for new tensors."""
         slots = {slot.entry.name: slot for slot in self._source.gradient}
         nothing = torch.zeros(1, dtype=next(iter(flat)).dtype)
 
@@ -286,11 +255,7 @@ class LayoutConverter:
         return ChunkedArray(list(parts()))
 
     def absent(self, positions: tuple[int, ...]) -> tuple[int, ...]:
-        """Renumber the tensors whose `.grad` was None on a worker, for a schema with other trainable tensors.
-
-        `positions` and the result are indexes among the trainable tensors. Those that are trainable only in
-        the target schema are added, since they have no gradient either.
-        """
+        """Renumber the tensors without a `.grad`, and add those that only the target schema trains."""
         without = set(positions)
         given = {
             entry.name for position, entry in enumerate(self._source.trainable) if position not in without
@@ -300,12 +265,7 @@ class LayoutConverter:
         )
 
     def buffers(self, data: Buffer | None, current: torch.Tensor) -> Buffer | None:
-        """Return the bytes of a worker's model buffers, rearranged for a schema with other trainable tensors.
-
-        Returns None if that schema has no buffers. A buffer that the worker did not send is taken from
-        `current`. A parameter that the schema stores with the buffers, but that the worker did not send, is
-        filled with NaN, which marks it as not written by the program.
-        """
+        """Return a worker's buffers in the target schema, if it has any; `current` fills in missing ones."""
         if not self._target.buffer_section:
             return None
         sent = None if data is None else copy_in(data)
@@ -317,6 +277,7 @@ class LayoutConverter:
             if sent is not None and sent_slot is not None:
                 slot_view(whole, slot).copy_(slot_view(sent, sent_slot))
             elif slot.entry.role != "buffer":
+                # NaN marks a parameter as not written by the program.
                 slot_view(whole, slot).fill_(torch.nan)
         return whole.numpy().data
 
