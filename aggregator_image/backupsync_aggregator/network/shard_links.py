@@ -122,9 +122,7 @@ class ShardLinks:
         self.awaited: Callable[[], list[ShardLink]] = list
         """Returns the silent shards that training must wait for, because they hold a last copy."""
         self.on_long_wait: Callable[[], None] = lambda: None
-        """Called repeatedly while the loop waits for a silent shard, so that the status is still
-        published.
-        """
+        """Called repeatedly while the loop waits for a silent shard, to keep the status published."""
         self.silence: ShardSilence | None = None
         self._first_silent: tuple[tuple[int, int], ...] = ()
         self._link = link
