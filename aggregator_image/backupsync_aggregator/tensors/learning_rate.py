@@ -40,18 +40,13 @@ from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.shadow_schedule import Schedule
 
 Paces = list[tuple[int, Pace]]
-"""How fast the learning-rate schedule advances over the course of a job: pairs of an update number, and the
-pace that applies from that update on."""
+"""Pairs of an update number, and the pace that applies from that update on."""
 
 
 def pace_of(
     spec: JobSpec, workers: int, batches_per_epoch: int | None, batch_size: int | None = None
 ) -> Pace:
-    """Return the length of a job's learning-rate schedule, and how far each update advances it.
-
-    `workers` is the number with which the job started, without backup workers, and `batch_size` its original
-    batch size if that has changed.
-    """
+    """Return the pace of a job that started with N `workers`, and with `batch_size` if that has changed."""
     training = spec.training.model_copy(update={"batch_size": batch_size}) if batch_size else spec.training
     tickets_per_update = 1 if spec.aggregation.mode is Mode.ASYNC else workers
     steps = spec.aggregation.steps  # mini-batches per ticket
@@ -69,11 +64,7 @@ def pace_by(
     gradients_per_update: int,
     batches_per_epoch: int | None = None,
 ) -> Pace:
-    """Return the length of a learning-rate schedule, and how far each update advances it.
-
-    One scheduler step stands for `reference_workers` gradients, the number per update that the learning rate
-    was tuned for. A job that ends by epochs has an unknown length without `batches_per_epoch`.
-    """
+    """Return a schedule's length, if it is known, and how far each update advances it."""
     if training.iterations is not None:
         return Pace(
             steps=math.ceil(training.iterations * gradients_per_update / reference_workers),
@@ -89,11 +80,7 @@ def pace_by(
 
 
 def paces_of(lines: Iterable[Line]) -> Paces:
-    """Return from a trace how fast the learning-rate schedule advanced, as (first update, pace) pairs.
-
-    A pace gives the schedule's length and its advance per update. Iterations that were repeated after a
-    restart get the pace of the repetition.
-    """
+    """Return a trace's paces. Iterations that were repeated after a restart get the repetition's."""
     paces: Paces = []
     for line in lines:
         if isinstance(line, Header):
@@ -122,11 +109,7 @@ class Rates:
 
 
 class LearningRate:
-    """Computes the learning rates of a job's updates from its schedule, warmup and scaling rule.
-
-    It also tracks the job's progress. `reference_workers` is the number of workers that the learning rate was
-    tuned for. It assumes a job with that many until `follow` sets the schedule's real length and speed.
-    """
+    """Computes a job's learning rates, and assumes N `reference_workers` until `follow` sets the pace."""
 
     def __init__(
         self,
@@ -139,40 +122,34 @@ class LearningRate:
         self._local_steps = local_steps
         self._local: tuple[Keywords, ...] = ()
         self._ahead: dict[tuple[int | None, int], list[dict[str, Any]]] = {}
-        """A cache of the schedule's values, by (schedule length, step), for the optimizer steps that workers
-        will take on their own before they next synchronize. These lie ahead of the job, and rewinding a
-        scheduler is slow."""
+        """The values of future local steps by (schedule length, step), as rewinding a scheduler is slow."""
         self.examples = 0
         self.extra_examples = 0
-        """The number of examples so far in gradients that an update waited for although it already had enough
-        (`adaptiveWait`). The learning-rate warmup ignores them. They are counted only in a job that ends by
-        iterations."""
+        """The examples beyond N gradients, which the warmup of a job that ends by iterations ignores."""
         self._training = training
         self._reference = reference_workers
         self._paces: Paces = [(0, pace_by(training, reference_workers, reference_workers * local_steps))]
         self.updates = 0
         self.gradients: float = 0
-        """The number of mini-batches applied so far, which is the job's progress through the schedule. A
-        smaller mini-batch can count as a fraction."""
+        """The mini-batches applied so far. A smaller one can count as a fraction."""
         self.unscheduled: float = 0
-        """The mini-batches that have used up the job's epochs without counting in `gradients`, such as
-        skipped ones. It does not grow while the manifest's schedule ends with the job, and so counts them."""
+        """The mini-batches, such as skipped ones, that have used up epochs without counting in `gradients`.
+        It does not grow while the manifest's schedule ends with the job, and so counts them.
+        """
         self.batch_weight: Callable[[], float] = lambda: 1
-        """Returns how much one full mini-batch counts towards the schedule's progress. That is 1 unless the
-        job has resumed with another `batchSize`."""
+        """Returns how much a full mini-batch counts, which is 1 unless a resume has changed `batchSize`."""
         self.worth = 0.0
-        """The training progress so far, as the number of updates that would have achieved as much, by
-        AdaScale's estimate, with the number of workers that the learning rate was tuned for. With `scaling:
-        Adaptive`, a schedule that does not depend on the job's length uses this as its step number."""
+        """The progress in updates of the reference workers, by AdaScale's estimate. With `scaling: Adaptive`,
+        it is the step number of a schedule that does not depend on the job's length.
+        """
         self.noise = NoiseMeter()
         optimizer = program_optimizer or training.optimizer
         assert optimizer is not None, "neither the manifest nor the program has an optimizer"
         self.change_optimizer(optimizer)
 
     def change_optimizer(self, optimizer: OptimizerSpec | OptimizerDescription) -> None:
-        """Compute the rates for the groups of `optimizer` from now on, at the same position in the job.
-
-        Raises ManifestError if the manifest's schedule does not fit the groups of a program's optimizer.
+        """Compute the rates for `optimizer` from now on. Raises ManifestError if the schedule does
+        not fit.
         """
         schedule = Schedule(optimizer, self._training.schedule)
         if isinstance(optimizer, OptimizerDescription):
@@ -196,22 +173,17 @@ class LearningRate:
         return self._reported[schema.hash]
 
     def follow(self, paces: Paces, updates: int = 0, gradients: float = 0) -> None:
-        """Set a job's position in its learning-rate schedule, and how fast the schedule advances.
-
-        `updates` and `gradients` count the updates and mini-batches applied so far. Each of `paces` gives the
-        schedule's length and its advance per update, from some update on.
-        """
+        """Set the paces, and the numbers of updates and mini-batches that have been applied so far."""
         self._paces = paces
         self.updates = updates
         self.gradients = gradients
         self._local = ()
 
     def applied(self, gradients: int, sizes: Sequence[int] = (), extra: int = 0, missing: float = 0) -> None:
-        """Advance the learning-rate schedule past one update of `gradients` gradients.
+        """Advance the schedule past one update of `gradients` gradients with these batch `sizes`.
 
-        `sizes` holds their batch sizes. `extra` is how many of them, at the end, arrived when the update
-        already had enough. `missing` is the number of full mini-batches by which the update fell short,
-        because slower workers got smaller batches (`minBatchSize`).
+        The last `extra` came after the N-th. Smaller batches left the update `missing` full mini-batches
+        short.
         """
         training = self._training
         pace = self._pace()
@@ -248,10 +220,7 @@ class LearningRate:
             self.unscheduled += batches * self.batch_weight()
 
     def progress(self) -> float | None:
-        """Return the next update's step in a schedule that ends with the job, as a share of all its steps.
-
-        None means that the job's length is unknown.
-        """
+        """Return the next update's share of a schedule that ends with the job; None without a length."""
         pace = self._pace()
         if not pace.steps:
             return None
@@ -267,11 +236,7 @@ class LearningRate:
         return min(steps, pace.steps) / pace.steps
 
     def at(self, examples: int, accepted: int, scheduled: GroupValues = ()) -> Rates:
-        """Return each parameter group's learning rate for the next update.
-
-        `examples` is the number trained on so far, and `accepted` the number of gradients that the update
-        averages. `scheduled` has the values that the program's `schedule` method has changed, if any.
-        """
+        """Return the rates after `examples`, for `accepted` gradients and what the program `scheduled`."""
         pace = self._pace()
         self._schedule.advance(self._steps(pace), pace.steps)
         warmup = self._warmup(examples - self.extra_examples)
@@ -283,12 +248,7 @@ class LearningRate:
         return Rates(tuple(group | {"lr": group["lr"] * factor} for group, factor in groups))
 
     def local(self, workers: int | None = None) -> tuple[Keywords, ...]:
-        """Return each parameter group's learning rate for each of a worker's local steps in the next update.
-
-        Local steps are optimizer steps that workers take between two synchronizations; without them, the
-        result is empty. The schedule advances as if the gradients of `workers` were applied after each. That
-        defaults to the number of workers that the learning rate was tuned for.
-        """
+        """Return the groups' values for each local step of the next update, as if `workers` took it."""
         if self._local_steps == 1 or self._local:
             return self._local
         pace = self._pace()

@@ -20,8 +20,7 @@ from backupsync.spec import ScheduleSpec
 
 Factor = Callable[[int], float]
 COMBINED: Final = ("ChainedScheduler", "SequentialLR")
-"""The names of the torch schedulers that combine a list of other schedules, given in their argument
-`schedulers`."""
+"""The torch schedulers that combine the other schedules in their argument `schedulers`."""
 _LENGTHS: Final = {
     "CosineAnnealingLR": "T_max",
     "LinearLR": "total_iters",
@@ -52,10 +51,7 @@ def get_linear_schedule_with_warmup(*, num_warmup_steps: float, num_training_ste
 def get_cosine_schedule_with_warmup(
     *, num_warmup_steps: float, num_training_steps: int, num_cycles: float = 0.5
 ) -> Factor:
-    """Return the learning rate factor by step: a linear warmup, and then a cosine decay to 0.
-
-    `num_cycles` is the number of cosine periods after the warmup. The default, half a period, ends at 0.
-    """
+    """Return a linear warmup, and then `num_cycles` periods of a cosine. Half a period ends at 0."""
 
     def factor(step: int) -> float:
         progress = float(step - num_warmup_steps) / float(max(1, num_training_steps - num_warmup_steps))
@@ -73,10 +69,7 @@ def get_cosine_with_min_lr_schedule_with_warmup(
     min_lr: float | None = None,
     min_lr_rate: float | None = None,
 ) -> Factor:
-    """Return the learning rate factor by step: a linear warmup, and then a cosine decay to `min_lr_rate`.
-
-    `min_lr` gives that floor as a rate instead. `lr_init` is the optimizer's own rate.
-    """
+    """Return a linear warmup, and a cosine decay to `min_lr`, or to `min_lr_rate` times `lr_init`."""
     if min_lr_rate is not None and min_lr is None:
         floor = min_lr_rate
     elif min_lr is not None and min_lr_rate is None:
@@ -111,10 +104,7 @@ def get_polynomial_decay_schedule_with_warmup(
     lr_end: float = 1e-7,
     power: float = 1.0,
 ) -> Factor:
-    """Return the learning rate factor by step: a linear warmup, then a polynomial decay to `lr_end`.
-
-    `lr_init` is the optimizer's own rate.
-    """
+    """Return a linear warmup, and then a polynomial decay from the rate `lr_init` to `lr_end`."""
 
     def factor(step: int) -> float:
         if step > num_training_steps:
@@ -127,11 +117,7 @@ def get_polynomial_decay_schedule_with_warmup(
 
 
 def get_inverse_sqrt_schedule(*, num_warmup_steps: float, timescale: int | None = None) -> Factor:
-    """Return the learning rate factor by step: a linear warmup, and then an inverse square root decay.
-
-    The factor falls to 1/sqrt(2) in the first `timescale` steps after the warmup. That defaults to
-    `num_warmup_steps`, or to 10,000 without a warmup.
-    """
+    """Return a linear warmup, and an inverse square root that falls to 1/sqrt(2) in `timescale` steps."""
     scale = timescale or num_warmup_steps or 10_000
     return _with_warmup(
         num_warmup_steps, lambda step: 1.0 / math.sqrt((step + (scale - num_warmup_steps)) / scale)
@@ -149,10 +135,7 @@ def get_wsd_schedule(
     min_lr_ratio: float = 0,
     num_cycles: float = 0.5,
 ) -> Factor:
-    """Return the learning rate factor by step: a warmup from `min_lr_ratio`, a stable phase, and a decay.
-
-    Without `num_stable_steps`, the decay ends at `num_training_steps`.
-    """
+    """Return a warmup from `min_lr_ratio`, a stable phase, and a decay that by default ends the job."""
     rises: dict[str, Callable[[float], float]] = {
         "linear": lambda progress: progress,
         "cosine": lambda progress: 0.5 * (1.0 - math.cos(math.pi * progress)),
@@ -271,11 +254,7 @@ def takes_length(config: ScheduleConfig) -> bool:
 def build_scheduler(
     config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | None
 ) -> BuiltScheduler:
-    """Build the learning-rate scheduler that `config` describes, for a job of `steps` steps.
-
-    `shadow` is a dummy optimizer without gradients, whose rate the scheduler sets. If `steps` is None because
-    the length is not known, `_PLACEHOLDER_STEPS` is assumed.
-    """
+    """Build the scheduler of `config` on the dummy optimizer `shadow`, for a job of `steps` if known."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         built = _build(config, shadow, steps)
@@ -311,11 +290,7 @@ def _build(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | N
 
 
 def lengths_of(config: ScheduleConfig, steps: int) -> dict[str, int]:
-    """Return the arguments of a learning-rate scheduler that follow from the job's number of `steps`.
-
-    These are the schedule's length, such as `T_max`, if the manifest omits it, and the numbers of steps that
-    it gives as fractions.
-    """
+    """Return the arguments that follow from the job's `steps`: an omitted length, and fractions."""
     keyword = length_keyword(config)
     filled = {keyword: steps} if keyword is not None and config.get(keyword) is None else {}
     whole = number(config.get("num_training_steps")) or steps
@@ -326,11 +301,7 @@ def lengths_of(config: ScheduleConfig, steps: int) -> dict[str, int]:
 
 
 def _sequence(config: ScheduleConfig, shadow: torch.optim.Optimizer, steps: int | None) -> BuiltScheduler:
-    """Build a SequentialLR, in which each schedule's default length is the interval between its milestones.
-
-    The last interval ends at `steps`, the job's length (None if unknown). `shadow` is the dummy optimizer
-    whose rate the scheduler sets.
-    """
+    """Build a SequentialLR, in which each schedule's default length is the interval between milestones."""
     milestones = [int(milestone) for milestone in number(config["milestones"])]
     intervals = list(zip([0, *milestones], [*milestones, steps], strict=True))
     parts = [

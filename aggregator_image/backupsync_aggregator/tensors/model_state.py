@@ -66,11 +66,9 @@ class UpdateResult:
     scale: float = 1.0
     """The factor by which the mean gradient was multiplied to clip its norm; 1 if it was not clipped."""
     noise: NoiseSample | None = None
-    """This update's estimates of the variance between mini-batches' gradients and of the true gradient's
-    squared norm; None if they were not sampled."""
+    """This update's sample of the gradient noise, if one was taken."""
     normalized: bool = False
-    """Whether buffers that hold unit vectors, as in `spectral_norm`, were scaled back to their length after
-    averaging."""
+    """Whether unit vectors, as in `spectral_norm`, were scaled back to their length after averaging."""
 
 
 class ModelState:
@@ -93,20 +91,18 @@ class ModelState:
         if not spec.aggregation.shard_replicas:  # a shard has only slices; its aggregator checks the model
             check_training(spec.training, schema, spec.aggregation.outer_optimizer)
         self._local = spec.aggregation.steps > 1
-        """Whether workers take several optimizer steps of their own per update (local steps). They then apply
-        the learning-rate schedule and clip, and send parameter differences instead of gradients."""
+        """With local steps, workers apply the schedule and clip, and send differences instead of
+        gradients.
+        """
         self.schema = schema
         self.spec = spec
         self.program_optimizer = program_optimizer
         self.optimizer = job_optimizer(spec, schema, program_optimizer)
         self.earlier_schemas: tuple[str, ...] = ()
-        """The hashes (hex) of the model's earlier schemas (tensor lists), from before changes such as
-        freezing or unfreezing a tensor. Workers may still join with them, because a new worker builds the
-        original model."""
+        """The hashes of earlier schemas. A new worker builds the original model, and so may join with one."""
         self.updates = 0
         self.threads = 1
-        """The number of threads that average the gradients and step the optimizer, unless the caller gives
-        another."""
+        """The threads for averaging and stepping, where a method's own `threads` is 0."""
         self._pool = ThreadPoolExecutor(thread_name_prefix="update")
         self._split = schema.section_bytes(schema.moving[: len(schema.trainable)])
         self._frozen = copy_in(frozen)
@@ -123,13 +119,11 @@ class ModelState:
         )
         self._memory = PagePool(self._split + len(self.buffers.section))
         self._scratch: list[ScratchBuffer] = []
-        """The reusable memory in which the mean gradient is computed piece by piece, one buffer for each
-        update thread."""
+        """Each update thread's memory for pieces of the mean gradient."""
         self._scratch_dtype = torch.float32
         self._publish_next()
         self.quantized = self._quantize(None)
-        """The aggregator's record of the quantized parameters that the workers hold; None unless parameters
-        are sent compressed."""
+        """The parameters as the workers hold them; None unless they are sent compressed."""
 
     @classmethod
     def initial(
@@ -140,11 +134,7 @@ class ModelState:
         frozen: Buffer,
         program_optimizer: OptimizerDescription | None = None,
     ) -> "ModelState":
-        """Create the state from the bytes of a model's trainable tensors and buffers, and of its frozen ones.
-
-        Raises ManifestError for an invalid optimizer, group or schedule, and BackupSyncError for a section of
-        the wrong size.
-        """
+        """Create the state from a model's sections. Raises ManifestError, or BackupSyncError for a size."""
         for name, data, slots in (("moving", moving, schema.moving), ("frozen", frozen, schema.frozen)):
             size = memoryview(data).nbytes
             wanted = schema.section_bytes(slots)
@@ -177,10 +167,7 @@ class ModelState:
 
     @property
     def shared_memory(self) -> SharedMemory | None:
-        """The shared memory from which workers on this host map the current parameters and buffers.
-
-        It holds exactly the bytes of `published()`. None unless the parameters are kept in shared memory.
-        """
+        """The shared memory with exactly the bytes of `published()`, if the parameters are kept in one."""
         return self._shared_memory
 
     def frozen_section(self) -> memoryview:
@@ -202,10 +189,7 @@ class ModelState:
         return self._memory.publish(page)
 
     def digest(self) -> str:
-        """Return the SHA-256 (hex) of the current trainable parameters and buffers.
-
-        Program state is left out, because it may hold times, which differ in a replay.
-        """
+        """Return the SHA-256 (hex) of the moving section without program state, which may hold times."""
         size = len(self._published) - self.schema.program_state_bytes
         return hashlib.sha256(self._published[:size]).hexdigest()
 
@@ -220,14 +204,10 @@ class ModelState:
         mini_batches: int | None = None,
         scheduled: GroupValues = (),
     ) -> UpdateResult:
-        """Average `gradients` in the given order, take one optimizer step, and make the result available.
+        """Average `gradients` in the given order, take one optimizer step, and publish the result.
 
-        `examples_before` counts the examples trained on so far, for the learning rate. The schedule also
-        needs the update's number of `mini_batches`, how many `extra` ones came beyond the N required, and by
-        how many it fell short (`missing`) because of smaller batches. `threads=0` means `self.threads`.
-        `scheduled` has the changes of the program's `schedule` method.
-
-        Raises ValueError, before changing anything, for gradients of a different model.
+        See `plan_update` for the arguments. Raises ValueError, before any change, for another model's
+        gradients.
         """
         mean = GradientMean(self.schema, gradients)
         written, rescaled = self.buffers.average(gradients)
@@ -251,10 +231,7 @@ class ModelState:
         return UpdateResult(plan.learning_rate, sum(sizes), plan.scale, noise, bool(rescaled))
 
     def squared_norm(self, mean: GradientMean, threads: int = 0) -> float:
-        """Return the squared 2-norm of the mean gradient.
-
-        It is the same for any number of `threads`; 0 means `self.threads`.
-        """
+        """Return the squared 2-norm of the mean gradient, which is the same for any number of `threads`."""
         squares = list[float]()
 
         def add_square(step: OptimizerPiece, scratch: ScratchBuffer) -> None:
@@ -274,15 +251,11 @@ class ModelState:
         rescaled: Collection[str] = (),
         reads: Sequence[EarlyRead] = (),
     ) -> None:
-        """Step the optimizer with the mean gradient, and make the new parameters available to workers.
+        """Step the optimizer with the mean gradient, and publish the new parameters.
 
-        `plan` has the step's learning rates and clipping factor, and `threads=0` means `self.threads`.
-        `written` holds values that the program wrote into trainable tensors, by index, which are applied
-        first. `rescaled` names the buffers that were scaled back to length 1 when the workers' values were
-        averaged. Those of `spectral_norm` are then fitted to the new weights by power iteration.
-
-        `reads` are byte ranges of the parameters, each of which is delivered as soon as it is updated. The
-        parameters are stepped in that order, which does not affect their values.
+        The values that the program has `written` into trainable tensors are applied first. The `rescaled`
+        buffers of `spectral_norm` are then fitted to the new weights. Each of `reads` is delivered as soon as
+        it is updated. The parameters are stepped in that order, which does not affect their values.
         """
         if plan.groups:
             mean.scale = plan.scale
@@ -338,11 +311,9 @@ class ModelState:
         quantized: Buffer | None = None,
         groups: Scalars | None = None,
     ) -> None:
-        """Restore a checkpoint's update count and optimizer state, and make the weights available to workers.
+        """Restore the results of `optimizer_state` and `group_state`, and publish the weights.
 
-        `named` and `scalars` are the two results of `optimizer_state`, and `groups` is that of `group_state`.
-        `quantized` is the saved copy of the quantized parameters that the workers hold, if any. Raises
-        CheckpointError if the manifest's optimizer needs a different state.
+        Raises CheckpointError if the manifest's optimizer needs a different state.
         """
         if self.program_optimizer is None:
             self._check_keys(states_by_position(named, scalars))
@@ -392,12 +363,7 @@ class ModelState:
         rescaled: Collection[str] = (),
         reads: Sequence[EarlyRead] = (),
     ) -> None:
-        """Apply `change` to the parameters, one cache-sized piece at a time, and publish the result.
-
-        This happens in place if nothing references the previous parameters. `rescaled` names the buffers,
-        such as the vectors of `spectral_norm`, that were scaled back to length 1 after averaging. Each of
-        `reads` gets its bytes as soon as they are updated.
-        """
+        """Apply `change` piece by piece and publish the result, in place if nothing refers to the old."""
         self._published = memoryview(b"")
         page = self._memory.take()
         self.masters.move_into(page.section)
@@ -423,11 +389,7 @@ class ModelState:
         self._shared_memory = page.shared
 
     def _order_steps(self, reads: Sequence[EarlyRead]) -> tuple[list[OptimizerPiece], list[int]]:
-        """Order the optimizer step's pieces so that the byte ranges in `reads` are updated in their order.
-
-        A piece is a cache-sized slice of the parameters. Returns all pieces in that order and, for each read,
-        how many of them must be done before it.
-        """
+        """Return the pieces in the order of `reads`, and how many must be done before each read."""
         steps = self._stepper.steps
         ordered = dict[OptimizerPiece, None]()
         steps_needed = []
@@ -448,10 +410,7 @@ class ModelState:
             self._scratch.clear()
 
     def _scratch_for(self, threads: int) -> list[ScratchBuffer]:
-        """Return one scratch buffer for each thread that the optimizer step uses.
-
-        That is at least one, and otherwise no more than `threads` or the number of parameter slices to step.
-        """
+        """Return one scratch buffer for each thread that the optimizer step uses."""
         count = max(1, min(threads, len(self._stepper.steps)))
         while len(self._scratch) < count:
             self._scratch.append(ScratchBuffer(self.schema, self._stepper.largest, self._scratch_dtype))

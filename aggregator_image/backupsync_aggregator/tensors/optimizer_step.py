@@ -62,10 +62,7 @@ class OptimizerPiece:
     tensors: list[torch.Tensor]
 
     def overwrite(self, written: Mapping[int, torch.Tensor]) -> None:
-        """Overwrite this slice of the model's weights with the values that the user's program assigned.
-
-        `written` holds whole tensors by their index, in which NaN marks an element that was not written.
-        """
+        """Overwrite this piece with what the program assigned. NaN marks an element that it did not."""
         for part, tensor in zip(self.piece.parts, self.tensors, strict=True):
             if (value := written.get(part.position)) is not None:
                 new = value.view(-1)[part.start : part.stop].view_as(tensor).to(tensor.dtype)
@@ -116,10 +113,7 @@ class PiecewiseOptimizer:
             self._optimizer_of = dict(zip(self.steps, self._built, strict=True))
 
     def apply(self, step: OptimizerPiece, gradients: Sequence[torch.Tensor | None]) -> None:
-        """Step one piece, skipping tensors without a gradient. Call under `torch.no_grad`.
-
-        An optimizer that couples its tensors only keeps the gradients, until `step_coupled`.
-        """
+        """Step one piece under `torch.no_grad`, or keep its gradients until `step_coupled`."""
         optimizer = self._optimizer_of[step]
         for tensor, gradient in zip(step.tensors, gradients, strict=True):
             optimizer.give(tensor, gradient)
@@ -132,10 +126,7 @@ class PiecewiseOptimizer:
         self._built[0].step()
 
     def set(self, groups: Sequence[Mapping[str, Any]]) -> None:
-        """Set plain values, such as the learning rate, from one mapping per parameter group, in order.
-
-        A value that the previous call has set, and this one does not, returns to the described one.
-        """
+        """Set each group's values, such as its rate. One that only the previous call has set is reset."""
         for index, (described, given) in enumerate(zip(self._description.groups, groups, strict=True)):
             ended = self._planned[index].keys() - given.keys()
             original = {key: described.settings[key] for key in ended & described.settings.keys()}
@@ -147,11 +138,7 @@ class PiecewiseOptimizer:
         self._planned = groups
 
     def state(self) -> tuple[dict[str, torch.Tensor], dict[str, dict[str, Any]]]:
-        """Return the parameters' state as if the optimizer were not split: its tensors, and its other values.
-
-        The tensors are named `POSITION.KEY`, and the rest is {POSITION: {KEY: value}}. POSITION is the
-        parameter's index.
-        """
+        """Return the whole state: tensors as `POSITION.KEY`, and the rest as {POSITION: {KEY: value}}."""
         named: dict[str, torch.Tensor] = {}
         scalars: dict[str, dict[str, Any]] = {}
         for position, parts in enumerate(self._parts):
@@ -178,10 +165,7 @@ class PiecewiseOptimizer:
         return states
 
     def restore(self, named: Mapping[str, torch.Tensor], scalars: Scalars, groups: Scalars) -> None:
-        """Load what `state` and `group_state` return, and take ownership of the tensors.
-
-        A parameter that never had a gradient gets no state.
-        """
+        """Load what `state` and `group_state` return, and take ownership of the tensors."""
         for position, state in states_by_position(named, scalars).items():
             parts = self._parts[position]
             for step, part, tensor in parts:
@@ -224,10 +208,7 @@ def _loaded(stored: Any) -> Any:
 
 
 def _join_parts(states: Sequence[dict[str, Any]], key: str, shape: Sequence[int]) -> torch.Tensor:
-    """Return the optimizer state `key` of a whole parameter, joined from the `states` of its slices.
-
-    The slices become views of the result, to avoid later copies.
-    """
+    """Join the state `key` of a parameter's slices, which become views of it to avoid later copies."""
     parts: list[torch.Tensor] = [state[key] for state in states]
     first = parts[0]
     if not first.dim():  # step counters are equal in all parts

@@ -36,8 +36,7 @@ def trial_states(
 ) -> list[dict[str, Any]] | None:
     """Return the optimizer's state for a stand-in of each tensor, after one step if `step` is set.
 
-    `groups` are values that a schedule sets. Returns None if another package's class fails on the stand-ins,
-    as one may that expects certain shapes.
+    Returns None if another package's class fails on the stand-ins, as one may that expects certain shapes.
     """
     stand_ins = {entry.name: torch.nn.Parameter(_stand_in(entry)) for entry in trainable}
     members = [

@@ -23,12 +23,10 @@ def run_in_order(
     scratch: Sequence[Scratch],
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> None:
-    """Call `work` for each task, starting them in order on several threads, and wait until all are done.
+    """Call `work` for each task, starting them in order on one thread per `scratch`, and wait for all.
 
-    Each item of `scratch` is one thread's working memory, which `work` gets. The first thread is the
-    caller's, and the others come from `pool`. `on_progress` gets the number of leading tasks that are done.
-    It runs on the caller's thread, and so may use that thread's sockets, after each of that thread's tasks
-    and at the end.
+    The first thread is the caller's. `on_progress` runs on it, and so may use its sockets, with the number of
+    leading tasks that are done.
     """
     waiting = iter(range(len(tasks)))  # a shared iterator gives each task to one thread
     is_done = [False] * len(tasks)

@@ -62,17 +62,13 @@ _UNSUPPORTED_KEYWORDS: Final = {
     "scale_fn": f"{_FUNCTION}; without it, `mode` scales the cycles. {_KEPT}",
 }
 _TRIAL_STEPS: Final = 3
-"""The number of steps that a trial run of a learning-rate scheduler takes, to see whether it accepts the
-manifest's arguments."""
+"""The steps of a scheduler's trial run, which shows whether it accepts the manifest's arguments."""
 _TRIAL_LENGTH: Final = 10_000
-"""The job length, in steps, that the trial run of a learning-rate scheduler assumes in place of the real
-one."""
+"""The job length that this run assumes."""
 _MAX_TRIAL_STEPS: Final = 5000
-"""The most scheduler steps that are simulated to see whether the learning rate reaches zero too early. A
-schedule that was mistakenly written in epochs does so long before."""
+"""A schedule that was mistakenly written in epochs reaches zero long before this step."""
 _ZERO_RATIO: Final = 500
-"""A learning rate this many times below its peak counts as zero, in the check for a schedule that ends too
-early."""
+"""A learning rate this many times below its peak counts as zero."""
 _LISTS: Final = ("schedulers", "milestones", *PER_GROUP)
 """The scheduler arguments that may be a list."""
 
@@ -179,10 +175,7 @@ def _problems(field: str, config: Mapping[str, Any]) -> list[Problem]:
 
 
 def _number_problems(field: str, kind: type, keywords: Mapping[str, Any]) -> list[Problem]:
-    """Return an error for each fraction in place of a whole number, and each list in place of one value.
-
-    torch accepts most such fractions, and a later part of a schedule would fail only when it is reached.
-    """
+    """Refuse misplaced fractions and lists, on which torch would fail only when it reaches them."""
     integers = integer_arguments(kind)
     problems = []
     for name, value in numbers(keywords).items():
@@ -252,11 +245,7 @@ def learning_rate_warning(
     reference_workers: int,
     program_optimizer: OptimizerDescription | None = None,
 ) -> Remark | None:
-    """Return the first warning about probably unintended learning-rate settings, or None.
-
-    An example is a warmup that outlasts the job. `steps` is the job's length in scheduler steps, if known,
-    and `reference_workers` the number of mini-batches per scheduler step.
-    """
+    """Return the first warning about settings such as a warmup that outlasts the job, or None."""
     optimizer = training.optimizer or program_optimizer
     if steps is None:
         return _overridden(training.schedule, optimizer)
@@ -307,10 +296,7 @@ def _unfinished_warmup(training: TrainingSpec, examples: int) -> Remark | None:
 
 
 def _early_end(spec: ScheduleSpec | None, optimizer: AnyOptimizer | None, steps: int) -> Remark | None:
-    """Return a warning if the schedule seems to be written for one step per epoch, and otherwise None.
-
-    The sign is a learning rate that stays almost zero for at least the last half of the simulated steps.
-    """
+    """Warn if the rate is almost zero for half of the steps, as for a schedule written in epochs."""
     if spec is None or optimizer is None:
         return None
     schedule = Schedule(optimizer, spec)

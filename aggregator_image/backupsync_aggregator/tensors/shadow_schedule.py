@@ -23,10 +23,7 @@ _log = logging.getLogger(__name__)
 
 
 class Schedule:
-    """Runs a torch learning-rate scheduler on a dummy optimizer, to look up the rates at any step.
-
-    It advances one step at a time, so that schedulers that depend on the previous rate are exact.
-    """
+    """Looks up the rates at any step. It takes every step, so that recursive schedulers are exact."""
 
     def __init__(
         self, optimizer: OptimizerSpec | OptimizerDescription, schedule: ScheduleSpec | None
@@ -34,8 +31,7 @@ class Schedule:
         self._optimizer = optimizer
         self._config = schedule_config(schedule) if schedule else None
         self.uses_job_length = self._config is not None and takes_length(self._config)
-        """Whether the learning-rate schedule depends on the job's length, because the manifest omits its own
-        length or gives its warmup as a fraction."""
+        """Whether the manifest omits the schedule's own length, or gives its warmup as a fraction."""
         self._shadow = _shadow(optimizer)
         self._built: BuiltScheduler | None = None
         self._steps = 0
@@ -43,10 +39,7 @@ class Schedule:
         self._warned = False
 
     def advance(self, steps: int, length: int | None) -> None:
-        """Move the learning-rate scheduler to step number `steps`, in a job of `length` steps if known.
-
-        Past its end, a schedule keeps its last rate. Going back rebuilds the scheduler, which is slow.
-        """
+        """Move to step `steps`. Past its end a schedule keeps its last rate, and going back is slow."""
         if self._config is None:
             return
         length = length if self.uses_job_length else None
@@ -76,10 +69,8 @@ class Schedule:
         ]
 
     def _cycled(self, index: int, group: dict[str, Any]) -> dict[str, Any]:
-        """Return the momentum that a cyclic schedule has set for `group`, as `betas` or as `momentum`.
-
-        torch chooses between those keys by the first group's optimizer, but this group's may use the other.
-        """
+        """Return the momentum that a cyclic schedule has set for `group`, as `betas` or as `momentum`."""
+        # torch chooses the key by the first group's optimizer, but this group's may use the other.
         momentum = group["betas"][0] if "betas" in self._shadow.defaults else group["momentum"]
         if isinstance(self._optimizer, OptimizerDescription):
             return _with_momentum(self._optimizer.groups[index].settings, momentum)

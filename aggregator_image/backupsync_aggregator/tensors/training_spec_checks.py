@@ -8,10 +8,7 @@ from backupsync_aggregator.tensors.schedule_checks import learning_rate_warning,
 
 
 def validate_training(training: TrainingSpec, outer: OptimizerSpec | None = None) -> list[Problem]:
-    """Return the optimizer and schedule problems that can be found without a model.
-
-    `outer` is the job's `aggregation.outerOptimizer`, if any, which is checked too.
-    """
+    """Return the problems of the optimizer, any `outer` one and the schedule that need no model."""
     inner = optimizer_problems(training.optimizer) if training.optimizer else []
     inner = inner or schedule_problems(training.optimizer, training.schedule)
     return inner + _of_outer(optimizer_problems(outer, is_outer=True) if outer else [])
@@ -25,11 +22,7 @@ def _of_outer(problems: list[Problem]) -> list[Problem]:
 
 
 def training_warnings(spec: JobSpec) -> list[str]:
-    """Return warnings about a valid but probably unintended learning rate or schedule.
-
-    Only what can be found without the dataset is reported, and nothing if the optimizer or schedule is
-    invalid.
-    """
+    """Return the warnings about a valid learning rate or schedule that need no dataset."""
     steps = pace_of(spec, spec.aggregation.workers, None).steps
     if validate_training(spec.training):
         return []
@@ -38,11 +31,7 @@ def training_warnings(spec: JobSpec) -> list[str]:
 
 
 def check_training(training: TrainingSpec, schema: Schema, outer: OptimizerSpec | None = None) -> None:
-    """Check the optimizer, its parameter groups and the schedule against the model's tensors in `schema`.
-
-    `outer` is the job's `aggregation.outerOptimizer`, if any, which is checked too. Raises ManifestError with
-    the problems of the first check that fails.
-    """
+    """Check the optimizers, their groups and the schedule against the model. Raises ManifestError."""
     problems = _model_problems(schema) or validate_training(training, outer)
     frozen = [entry for entry in schema.entries if entry.role == "frozen"]
     if training.optimizer is not None:
@@ -53,10 +42,7 @@ def check_training(training: TrainingSpec, schema: Schema, outer: OptimizerSpec 
 
 
 def refuse_infinite(names: list[str], spec: JobSpec) -> None:
-    """Raise ManifestError if `names`, the trainable parameters that contain an infinity, is not empty.
-
-    Call this for a job with compression or local steps, which sends differences of weights that would be NaN.
-    """
+    """Refuse the infinite parameters `names`, in a job that sends differences of weights."""
     field = "localSteps" if spec.aggregation.steps > 1 else "wire.compression"
     why = (
         f"contains an infinity, but with spec.aggregation.{field} the job sends differences between "

@@ -15,11 +15,9 @@ from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate, Rates
 
 _NOISE_EVERY: Final = 8
-"""The number of updates between two samples of the gradient noise, each of which costs as much as averaging.
-A job that acts on the noise, or clips the mean's norm, samples at every update."""
+"""The updates between two samples of the gradient noise, each of which costs as much as averaging."""
 _EPSILON: Final = 1e-6
-"""The constant that `torch.nn.utils.clip_grad_norm_` adds to the norm before dividing by it, so that clipping
-here matches it."""
+"""What `torch.nn.utils.clip_grad_norm_` adds to the norm, so that clipping here matches it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +27,7 @@ class UpdatePlan:
     learning_rate: float
     """The learning rate of the first parameter group that has a trainable tensor."""
     groups: GroupValues = ()
-    """The learning rate, and any other scheduled values, of each parameter group. Empty if workers take local
-    steps, since the outer optimizer that merges those has no schedule."""
+    """Each group's scheduled values. Empty with local steps, as the outer optimizer has no schedule."""
     scale: float = 1.0
     """The factor by which the mean gradient is multiplied to clip its norm; 1 if it is not clipped."""
 
@@ -41,10 +38,7 @@ def depends_on_norm(spec: JobSpec) -> bool:
 
 
 def needs_norm(spec: JobSpec, updates: int, gradients: Sequence[WeightedGradient]) -> bool:
-    """Whether this update must spend an extra pass on the mean gradient's norm, to clip or sample noise.
-
-    `updates` is the number of earlier updates, which decides whether a sample of the gradient noise is due.
-    """
+    """Whether this update must spend an extra pass on the mean's norm, to clip or to sample noise."""
     if spec.training.clip_mean_norm is not None:
         return True
     acted_on = spec.training.scaling is Scaling.ADAPTIVE or spec.aggregation.chooses
@@ -55,10 +49,7 @@ def needs_norm(spec: JobSpec, updates: int, gradients: Sequence[WeightedGradient
 def record_noise(
     rate: LearningRate, gradients: Sequence[WeightedGradient], mean_norm: float | None
 ) -> NoiseSample | None:
-    """Add one update's sample to the gradient noise estimate, and return it.
-
-    Returns None if the norm of a gradient or of their mean is unknown, or if they give no sample.
-    """
+    """Add one update's sample to the gradient noise estimate and return it, if the norms give one."""
     norms = [gradient.norm * gradient.scale for gradient in gradients if gradient.norm is not None]
     if mean_norm is None or len(norms) != len(gradients):
         return None
@@ -81,11 +72,8 @@ def plan_update(
 ) -> UpdatePlan:
     """Return the learning rates and the clipping factor of one update, and advance the schedule past it.
 
-    `sizes` are the batch sizes of its gradients, and `norm` is the norm of their mean, if known.
-    `examples_before` counts the examples of all earlier updates. The learning rate follows the number of
-    `mini_batches`, which is one per gradient by default, less the `extra` ones that arrived when the update
-    already had enough. `missing` is the number of full mini-batches by which the update fell short, because
-    slower workers got smaller batches. `scheduled` has the changes of the program's `schedule` method.
+    `sizes` are its gradients' batch sizes, and `norm` is their mean's, if known. The rate follows the number
+    of `mini_batches`, by default one per gradient. See `LearningRate.applied` for `extra` and `missing`.
     """
     count = mini_batches or len(sizes)
     reported = rate.reported_group(schema)
