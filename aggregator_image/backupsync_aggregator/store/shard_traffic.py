@@ -234,9 +234,7 @@ class ShardedGradients(IncomingGradients):
         self._workers.announce(part, serials)
 
     def prepare(self, update: Apply, average: Callable[[tuple[shard.MeanTerm, ...]], None]) -> Prepared:
-        """Call `average` if the shards have all gradients in full. Otherwise take the incomplete
-        ones back.
-        """
+        """Call `average` if the shards have all gradients in full, or take the incomplete ones back."""
         parts = sorted(update.contributions, key=lambda part: part.place)
         held = [(part.member, self.held(part.member, part.ticket)) for part in parts]
         while True:
