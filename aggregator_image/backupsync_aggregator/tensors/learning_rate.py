@@ -148,9 +148,7 @@ class LearningRate:
         self.change_optimizer(optimizer)
 
     def change_optimizer(self, optimizer: OptimizerSpec | OptimizerDescription) -> None:
-        """Compute the rates for `optimizer` from now on. Raises ManifestError if the schedule does
-        not fit.
-        """
+        """Compute the rates for `optimizer` from now on. Raises ManifestError if the schedule doesn't fit."""
         schedule = Schedule(optimizer, self._training.schedule)
         if isinstance(optimizer, OptimizerDescription):
             _try_on_program_groups(schedule, self._training.schedule, len(optimizer.groups))

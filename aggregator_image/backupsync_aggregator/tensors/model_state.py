@@ -91,9 +91,7 @@ class ModelState:
         if not spec.aggregation.shard_replicas:  # a shard has only slices; its aggregator checks the model
             check_training(spec.training, schema, spec.aggregation.outer_optimizer)
         self._local = spec.aggregation.steps > 1
-        """With local steps, workers apply the schedule and clip, and send differences instead of
-        gradients.
-        """
+        """With local steps, workers apply the schedule and clip, and send differences, not gradients."""
         self.schema = schema
         self.spec = spec
         self.program_optimizer = program_optimizer

@@ -15,14 +15,13 @@ from backupsync.spec import JobSpec
 
 @dataclass(frozen=True, slots=True)
 class Batching:
-    """How a job cuts its data into tickets: the numbered mini-batches that it assigns to workers."""
+    """How a job cuts its data into tickets."""
 
     batch_size: int
     local_steps: int = 1
     drop_last: bool = False
     divided: bool = False
-    """Whether the job has `minBatchSize`, so that mini-batches differ in size. A mini-batch's identifier
-    (ticket) then encodes its start and size as a `BatchRange`."""
+    """Whether the job has `minBatchSize`, so that a ticket encodes its start and size as a `BatchRange`."""
     length: int | None = None
     """The number of examples in the dataset; None for a stream, and until a worker has reported it."""
     streamed: bool = False
@@ -51,52 +50,33 @@ class Batching:
         return examples - examples % self.batch_size if self.drop_last else examples
 
     def count_tickets(self, examples: int) -> int:
-        """Return how many assignments to workers it takes to train on this many examples.
-
-        A full assignment has `batchSize` examples for each local optimizer step.
-        """
+        """Return how many tickets it takes to train on this many examples."""
         return -(-self.count_used(examples) // self.ticket_size)
 
     def range_of(self, ticket: int) -> BatchRange:
-        """Return the start and the size, in examples, of the mini-batch that `ticket` identifies.
-
-        The start is counted across epochs, as if each epoch's short last mini-batch were a full one.
-        """
+        """Return a ticket's start and size, in examples, counted as if each epoch's last ticket were full."""
         size = self.ticket_size
         return BatchRange.of(ticket, size) if self.divided else BatchRange(ticket * size, size)
 
 
 @dataclass(frozen=True, slots=True)
 class Remainder:
-    """The examples that were left of an epoch when a job resumed with other batch sizes.
-
-    The tickets (mini-batch indices) from `first` to before `end` read them one after the other, instead of
-    the examples that they would usually read.
-    """
+    """The examples left of an epoch at a change of batch size, which tickets `first` to `end - 1` read."""
 
     first: int
     end: int
     examples: ExampleRanges
 
     def covers(self, batch: BatchRange, batching: Batching) -> bool:
-        """Whether `batch` reads examples that were left of an epoch after a change of batch size.
-
-        If not, it reads the usual examples for its index.
-        """
+        """Whether `batch` reads from this remainder instead of its usual examples."""
         return self.first <= batch.start // batching.ticket_size < self.end
 
     def examples_of(self, batch: BatchRange, batching: Batching) -> ExampleRanges:
-        """Return the examples that `batch` reads, out of those left of an epoch after a change of size.
-
-        `covers` must be true for it.
-        """
+        """Return the examples that `batch` reads. `covers` must be true for it."""
         return slice_ranges(self.examples, batch.start - self.first * batching.ticket_size, batch.size)
 
     def filled(self, batching: Batching) -> Self:
-        """Return a copy of an epoch's remaining examples, padded so that their last mini-batch is full.
-
-        The padding is the epoch's first examples, as with `DistributedSampler`.
-        """
+        """Return a copy padded with the epoch's first examples, as `DistributedSampler` pads."""
         assert batching.length is not None
         missing = min(-count_examples(self.examples) % batching.batch_size, batching.length)
         if not missing:
@@ -107,19 +87,14 @@ class Remainder:
 
 @dataclass(frozen=True, slots=True)
 class TicketPosition:
-    """How far a job has come in its data, counted in tickets (mini-batch indices).
-
-    It identifies examples only together with the `Batching` that gives the tickets' size.
-    """
+    """How far a job has come in its data, in tickets of the size that a `Batching` gives."""
 
     next: int
-    """The lowest ticket (mini-batch index) that was never assigned to a worker."""
+    """The lowest ticket that was never assigned."""
     offset: int = 0
-    """With `minBatchSize`, how many examples of the full mini-batch `next` were already handed out in smaller
-    ones."""
+    """With `minBatchSize`, how many examples of `next` were already handed out in smaller tickets."""
     returned: tuple[int, ...] = ()
-    """The tickets (mini-batch indices) before `next` that were handed out but not finished, and must be
-    assigned again."""
+    """The tickets before `next` that were not finished, and must be assigned again."""
     remainder: Remainder | None = None
 
     def count_finished(self, batching: Batching) -> int:
@@ -129,10 +104,7 @@ class TicketPosition:
 
 
 def regroup(position: TicketPosition, before: Batching, after: Batching) -> TicketPosition:
-    """Translate a position in the data from the batch sizes `before` to the batch sizes `after`.
-
-    From the returned position, the job reads exactly the examples that are left of its epoch.
-    """
+    """Translate a position to other batch sizes, so that exactly the rest of its epoch is still read."""
     assert after.length is not None
     epochs, left = _examples_left(position, before)
     left = slice_ranges(left, 0, after.count_used(count_examples(left)))
@@ -182,10 +154,7 @@ def examples_of(ticket: int, batching: Batching, remainder: Remainder | None) ->
 
 
 def _usual_examples(batch: BatchRange, batching: Batching) -> ExampleRanges:
-    """Return the ranges of examples that a mini-batch reads according to its place in the epoch.
-
-    They apply unless the job has resumed with other batch sizes during that epoch.
-    """
+    """Return the examples that `batch` reads where no `Remainder` covers it."""
     assert batching.length is not None
     epoch, place = divmod(batch.start, batching.per_epoch * batching.ticket_size)
     stop = min(place + batch.size, batching.count_used(batching.length))
