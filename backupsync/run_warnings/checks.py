@@ -383,7 +383,7 @@ _CHECKS: Final[tuple[Callable[[RunCounters, RunContext], Iterator[Remark]], ...]
 _DDP_CHECKS: Final = (mostly_skipped, dropped_batches_differ, reported_elsewhere)
 
 
-def warnings_for(account: RunCounters, standing: RunContext) -> tuple[Remark, ...]:
+def warnings_for(counters: RunCounters, context: RunContext) -> tuple[Remark, ...]:
     """Return the warnings that apply to a run, the most serious first."""
-    checks = _DDP_CHECKS if standing.ddp else _CHECKS
-    return tuple(remark for check in checks for remark in check(account, standing))
+    checks = _DDP_CHECKS if context.ddp else _CHECKS
+    return tuple(remark for check in checks for remark in check(counters, context))

@@ -65,14 +65,13 @@ ASSESSED_PHASES: Final = ("Training", "Evaluating")
 
 
 def assess(
-    spec: StragglerSpec, scene: JobView, samples: Samples, history: StragglerHistory, now: float
+    spec: StragglerSpec, job: JobView, samples: Samples, history: StragglerHistory, now: float
 ) -> Assessment:
     """Assess every worker by the job's rule, and choose at most one remediation.
 
     The result does not depend on the order of the workers, and bad samples never raise. Persist its history
     before applying its remediation, which is recorded in it.
     """
-    job = scene  # the argument's name is public
     if job.rule is StragglerRule.THRESHOLD and history.break_even != BreakEvenHistory():
         history = _without_break_even(history)
 

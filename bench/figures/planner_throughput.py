@@ -56,7 +56,7 @@ def samples(window: int, now: float) -> Samples:
 def training(planned: BackupSyncJob) -> tuple[Observed, JobStatus]:
     """Return the observed state and the status of a job that has trained for several windows."""
     status, replicas, now = JobStatus(), dict[Any, Replica](), 0.0
-    observed = Observed(pods=True)
+    observed = Observed(uses_pods=True)
     for _ in range(5):
         result = decide(planned, observed, status, now)
         status, now = result.status, now + PERIOD

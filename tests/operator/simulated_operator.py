@@ -51,7 +51,7 @@ class Operator:
         answer = current.status() if current is not None and running else None
         now = self.cluster.now
         replicas = pod_observer.replicas(self.store.values(), answer, self.nodes, now, 30.0)
-        return Observed(replicas=replicas, aggregator=answer, pods=True, durable=True, term=self.term)
+        return Observed(replicas=replicas, aggregator=answer, uses_pods=True, durable=True, term=self.term)
 
     def reconcile(self, *, lose: frozenset[int] = frozenset(), unwritten: bool = False) -> Plan:
         """Plan, write the status and act. Actions indexed in `lose` are dropped; a lost write drops all."""

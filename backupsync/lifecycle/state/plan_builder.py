@@ -245,15 +245,15 @@ class PlanBuilder:
         return self._shard_states
 
     @property
-    def aggregator_has_shards(self) -> bool:
-        """Whether the aggregator responds, and has lost no part. It can be true without shards too."""
+    def aggregator_has_all_parts(self) -> bool:
+        """Whether the aggregator responds, and has not lost the last copy of any part."""
         return self.aggregator is not None and self.aggregator.reason != SHARD_LOST
 
     @property
     def silent_shards(self) -> list[ReplicaId]:
         """The unresponsive shards that hold up training, because one has the last copy of a part."""
         silence = None if self.aggregator is None else self.aggregator.shard_silence
-        if silence is None or silence.has_ended or not self.aggregator_has_shards:
+        if silence is None or silence.has_ended or not self.aggregator_has_all_parts:
             return []
         return [ReplicaId("shard", index, attempt) for index, attempt in silence.shards]
 
@@ -273,7 +273,7 @@ class PlanBuilder:
             return False
         if self.aggregator is None:
             return self.is_running(shard)
-        return self.aggregator_has_shards and self.shard_states.get(shard) in ("Live", "Leaving")
+        return self.aggregator_has_all_parts and self.shard_states.get(shard) in ("Live", "Leaving")
 
     def set_shard(self, shard: ShardIntent) -> None:
         """Add or update a shard in the status. A shard and its replacement have separate entries."""

@@ -172,11 +172,11 @@ class Observed(Struct, frozen=True, kw_only=True):
     """Why the job's queue (Kueue) does not admit it; empty if the job may run."""
     evicted: bool = False
     """Whether Kueue has revoked the job's quota, so that it must stop even if it loses its progress."""
-    quota: bool = False
+    has_queue_quota: bool = False
     """Whether Kueue has reserved quota for exactly the job's workers and shards."""
     term: int = 0
     """The operator's leader election term, from its Lease; always 0 in a local run."""
-    pods: bool = False
+    uses_pods: bool = False
     """Whether the replicas are pods. A new aggregator then need not wait for the old one's address."""
     durable: bool | None = None
     """Whether the checkpoints survive the loss of their writer; None leaves that to the spec."""
@@ -184,7 +184,7 @@ class Observed(Struct, frozen=True, kw_only=True):
     """Whether the aggregator writes to storage that is known to be reachable from other nodes."""
     place: str = ""
     """Where checkpoints are stored, in words for the condition `Accepted`."""
-    losing: str = ""
+    checkpoint_loss_cause: str = ""
     """Why the checkpoints will be lost despite durable storage, as when their PVC is being deleted."""
     gathers_files: bool = False
     """Whether the files of a DDP job's workers must be copied to the volume of worker 0."""
@@ -214,19 +214,3 @@ class Observed(Struct, frozen=True, kw_only=True):
     """An ID of the authentication key that the operator derives for the job; empty in a local run."""
     key_accepted: bool | None = None
     """Whether the current aggregator accepted the key in the latest request; None before the first."""
-
-    # `pods`, `quota` and `losing` are arguments of a public class, so they keep their names.
-    @property
-    def uses_pods(self) -> bool:
-        """Whether the replicas are pods rather than local processes."""
-        return self.pods
-
-    @property
-    def has_queue_quota(self) -> bool:
-        """Whether a Kueue queue has reserved quota for exactly the job's workers and shards."""
-        return self.quota
-
-    @property
-    def checkpoint_loss_cause(self) -> str:
-        """Why the checkpoints will be lost despite durable storage; normally empty."""
-        return self.losing

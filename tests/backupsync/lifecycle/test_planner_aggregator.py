@@ -240,7 +240,7 @@ LOST_CLAIM = "the PVC job-checkpoints was deleted"
 
 
 def plan_with_lost_checkpoints(world) -> JobStatus:
-    observed = structs.replace(world.observe(), losing=LOST_CLAIM)
+    observed = structs.replace(world.observe(), checkpoint_loss_cause=LOST_CLAIM)
     return plan(world.job, observed, world.status, world.now).status
 
 

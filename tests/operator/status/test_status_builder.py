@@ -296,7 +296,7 @@ def test_non_finite_numbers_are_omitted():
 def big(workers: int) -> dict[str, Any]:
     aggregation = {"workers": workers, "backupWorkers": 0}
     job = context_of({"aggregation": aggregation, "stragglers": {"rule": "Threshold"}}).job
-    first = plan(job, Observed(pods=True, durable=True), JobStatus(), NOW)
+    first = plan(job, Observed(uses_pods=True, durable=True), JobStatus(), NOW)
     members = tuple(
         MemberStatus(
             rank=r,
@@ -318,7 +318,7 @@ def big(workers: int) -> dict[str, Any]:
     status = first.status
     for window in range(1, 6):
         observed = Observed(
-            pods=True,
+            uses_pods=True,
             durable=True,
             replicas=replicas,
             aggregator=answer,

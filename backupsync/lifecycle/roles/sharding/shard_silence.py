@@ -44,7 +44,7 @@ def report_silence(draft: PlanBuilder, before: ShardSilence | None) -> None:
     if is_new and draft.silent_shards:
         draft.emit_event("Warning", reasons.WAITING_FOR_SHARDS, describe_silence(draft))
     was_reported = before is not None and not is_new and before.has_ended
-    if silence.has_ended and draft.aggregator_has_shards and not was_reported:
+    if silence.has_ended and draft.aggregator_has_all_parts and not was_reported:
         message = (
             f"{_describe_cause(draft, silence)}; the silence ended after {format_duration(silence.seconds)}, "
             "and no iteration was lost"

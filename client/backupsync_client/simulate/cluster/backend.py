@@ -86,7 +86,7 @@ class Backend:
         return Observed(
             replicas=tuple(pod.observe() for pod in pods.values()),
             aggregator=self.training.status() if pods else None,
-            pods=True,
+            uses_pods=True,
             durable=True,
             rejections=self._rejections,
             samples=samples,
