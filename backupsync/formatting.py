@@ -1,5 +1,6 @@
 """Formats fractions, durations, counts and ranks for messages."""
 
+import unicodedata
 from collections.abc import Collection, Iterable, Sequence
 
 
@@ -93,3 +94,8 @@ def first_and_last_line(message: str) -> str:
     return (
         f"{first.removesuffix('Traceback (most recent call last):').rstrip()} … {rest[-1].strip()}".lstrip()
     )
+
+
+def describe_character(character: str) -> str:
+    """Name a character that may look like another, as in "U+00A0 (no-break space)"."""
+    return f"U+{ord(character):04X} ({unicodedata.name(character, 'a control character').lower()})"

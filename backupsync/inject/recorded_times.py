@@ -1,6 +1,7 @@
 """Reads recorded step times from CSV or JSONL files with the columns iteration, rank and seconds."""
 
 import csv
+import io
 import json
 import math
 import re
@@ -10,7 +11,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from backupsync.bounded_reading import read_bounded
-from backupsync.spec.text_encoding import decode
 
 _DELIMITERS: Final[tuple[str, ...]] = (",", ";", "\t", "|")
 _HEADER_SEARCH_LINES: Final = 20
@@ -178,9 +178,10 @@ def read_recorded(path: Path) -> tuple[Times, list[RowProblem]]:
 def _read_rows(path: Path) -> Iterator[tuple[int, Any]]:
     data = read_bounded(path, MAX_BYTES, _SHORTEN)
     try:
-        text = decode(data)
-    except ValueError as error:
-        raise _Unusable("recorded.path", str(path), f"cannot be read: it {error}") from error
+        text = io.TextIOWrapper(io.BytesIO(data), encoding="utf-8-sig").read()
+    except UnicodeDecodeError as error:
+        why = f"cannot be read as UTF-8 ({error.reason} at position {error.start}): save it as that"
+        raise _Unusable("recorded.path", str(path), why) from error
     _check_lines(text, path)
     if path.suffix.lower() in _JSON or text.lstrip().startswith("{"):
         return _jsonl(text)

@@ -17,10 +17,9 @@ from pydantic_core import ErrorDetails
 
 from backupsync.bounded_reading import read_bounded
 from backupsync.errors import BackupSyncError
-from backupsync.formatting import shorten
-from backupsync.spec.text_encoding import decode, describe_lookalike, mistyped_number
+from backupsync.formatting import describe_character, shorten
 from backupsync.spec.yaml_limits import DATA_REMEDY, MAX_BYTES, MAX_LEVELS, TOO_DEEP, YamlProblem
-from backupsync.spec.yaml_loader import load_yaml
+from backupsync.spec.yaml_loader import decode_yaml, load_yaml
 
 Location = tuple[int | str, ...]
 M = TypeVar("M", bound=BaseModel)
@@ -194,10 +193,10 @@ class _ErrorLocation(NamedTuple):
 def read_text(path: Path, error: type[DocumentError]) -> str:
     """Return the text of the file at `path`. Raises `error`."""
     try:
-        return decode(read_bounded(path, MAX_BYTES, f"name a YAML file, and {DATA_REMEDY}"))
+        return decode_yaml(read_bounded(path, MAX_BYTES, f"name a YAML file, and {DATA_REMEDY}"))
     except OSError as cause:
         raise error(str(path), [Problem("file", str(path), f"cannot be read: {cause}")]) from cause
-    except ValueError as cause:
+    except YamlProblem as cause:
         raise error(str(path), [Problem("file", "", f"cannot be read: it {cause}")]) from cause
 
 
@@ -260,7 +259,10 @@ def _non_json(value: Any, at: Location) -> Iterator[Problem]:
             if isinstance(key, str):
                 yield from _non_json(item, (*at, key))
             else:
-                yield Problem(_path((*at, str(key))), "", f"the key {key!r} must be a string: quote it")
+                remedy = f"the key {key!r} must be a string: quote it"
+                if type(key) in (int, float) and item is None:  # as in {lr: 0,05}
+                    remedy += ", or write a decimal point if it continues the number before the comma"
+                yield Problem(_path((*at, str(key))), "", remedy)
     elif isinstance(value, list):
         for index, item in enumerate(value):
             yield from _non_json(item, (*at, index))
@@ -325,8 +327,6 @@ def _number_hint(given: str) -> str:
     """Return the end of an error message for a quoted or mistyped number or boolean; "" if no hint fits."""
     if given == "None":
         return "; to leave it unset, remove the field"
-    if mistyped := mistyped_number(given):
-        return f"; it {mistyped}"
     try:
         parsed = json.loads(given.lower())
     except ValueError:
@@ -335,9 +335,9 @@ def _number_hint(given: str) -> str:
 
 
 def _character_hint(given: object) -> str:
-    """Return the hint for a string with a character that only looks like ASCII; "" if it has none."""
-    lookalike = describe_lookalike(given) if isinstance(given, str) else ""
-    return f"; it {lookalike}" if lookalike else ""
+    """Return the hint for a string with a character beyond ASCII, which may look like a plain one."""
+    unusual = [character for character in given if not character.isascii()] if isinstance(given, str) else []
+    return f"; it contains {describe_character(unusual[0])}" if unusual else ""
 
 
 def _unknown_field(name: str, owner: type[BaseModel], root: type[BaseModel]) -> str:

@@ -3,67 +3,22 @@
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import pairwise
 from typing import Any, Final
 
 import yaml
 
-from backupsync.spec.text_encoding import (
-    describe_lookalike,
-    has_invisible,
-    hides_syntax,
-    is_misquoted,
-    mistyped_number,
-    without_invisible,
-)
+from backupsync.formatting import describe_character
 from backupsync.spec.yaml_limits import DATA_REMEDY, MAX_BYTES, TOO_DEEP, SizeCheck, YamlProblem
 
-_BLANK = " \t"
-_LINE_END = "\0\r\n\x85\u2028\u2029"
 _KUBECTL_TYPES: Final = ((r"[yY]", "true"), (r"[nN]", "false"), (r"0[\d_]*[89][\d_]*|0o[0-7]+", "a number"))
 """Patterns of unquoted YAML values that are strings here but not for `kubectl`, each with what `kubectl`
 reads instead."""
-_SUSPECTS: Final = 50
-"""How many lines with invisible characters are tested as the cause of a syntax error."""
-_TAB: Final = r"found character '\t' that cannot start any token"
+_UNUSUAL_SPACE: Final = r"(?:[^\S\x00-\x7f]|[\u200b\ufeff])"
+_OPENING_QUOTE: Final = r"^[\u2018\u201c\u201e](?=.*[\u2019\u201c\u201d]$)"
+_MEANT_AS_SYNTAX: Final = re.compile(rf"(?<![^:-]){_UNUSUAL_SPACE}|{_UNUSUAL_SPACE}(?=#|$)|{_OPENING_QUOTE}")
+"""Finds a word processor's space or quote, which YAML would silently make part of an unquoted value."""
 _INT: Final = "tag:yaml.org,2002:int"
 _FLOAT: Final = "tag:yaml.org,2002:float"
-
-
-class TabLoader(yaml.SafeLoader):
-    """Accepts tabs where `kubectl` does: between tokens, and as indentation inside brackets."""
-
-    def scan_to_next_token(self) -> None:
-        """Skip blanks, line breaks and comments, but not a tab that would indent a block."""
-        super().scan_to_next_token()
-        while self.peek() == "\t" and (self.flow_level or not self.allow_simple_key):
-            self.forward()
-            super().scan_to_next_token()
-
-    def scan_plain_spaces(self, indent: int, start_mark: Any) -> Any:
-        """Return the whitespace between two words of an unquoted string."""
-        length = self._blanks(0)
-        blanks = self.prefix(length)
-        if "\t" not in blanks:
-            return super().scan_plain_spaces(indent, start_mark)
-        self.forward(length)
-        return super().scan_plain_spaces(indent, start_mark) if self.peek() in _LINE_END else [blanks]
-
-    def scan_block_scalar_indicators(self, start_mark: Any) -> Any:
-        """Read the indicators after `|` or `>`, and turn tabs before a comment into spaces."""
-        begin = 0
-        while self.peek(begin) in "+-0123456789":
-            begin += 1
-        end = self._blanks(begin)
-        if "\t" in self.prefix(end):  # this copies the whole text
-            at = self.pointer
-            self.buffer = self.buffer[: at + begin] + " " * (end - begin) + self.buffer[at + end :]
-        return super().scan_block_scalar_indicators(start_mark)
-
-    def _blanks(self, begin: int) -> int:
-        while self.peek(begin) in _BLANK:
-            begin += 1
-        return begin
 
 
 def ambiguous_texts(root: yaml.Node) -> Iterator[str]:
@@ -75,53 +30,15 @@ def ambiguous_texts(root: yaml.Node) -> Iterator[str]:
                     yield f"{_line(node)}: `kubectl` reads {node.value} as {meaning}; quote it"
 
 
-def find_mistake(node: yaml.Node) -> str:
-    """Describe a likely typo in a scalar or a mapping; return "" if there is none."""
-    if isinstance(node, yaml.ScalarNode):
-        return _mistyped(node)
+def _find_mistake(node: yaml.Node) -> str:
     if isinstance(node, yaml.MappingNode):
-        return _decimal_comma(node) or _invisible_in_key(node) or _duplicate(node)
-    return ""
-
-
-def _mistyped(node: yaml.ScalarNode) -> str:
-    """Describe an unquoted string with look-alike characters, such as `“data”` or `1e–3`; else return ""."""
-    lookalike = describe_lookalike(node.value) if node.style is None else ""
-    if not lookalike:
-        return ""
-    mark = node.start_mark
-    position = mark.pointer or 0
-    begins_line = not (mark.buffer or "")[position - mark.column : position].strip(" -")
-    text = node.value
-    mistyped = is_misquoted(text) or mistyped_number(text) or hides_syntax(text, begins_line=begins_line)
-    return _describe_character(node, lookalike) if mistyped else ""
-
-
-def _invisible_in_key(node: yaml.MappingNode) -> str:
-    keys = (key for key, _ in node.value if isinstance(key, yaml.ScalarNode) and key.style is None)
-    mistyped_keys = (key for key in keys if _is_mistyped_key(key.value))
-    return next((_describe_character(key, describe_lookalike(key.value)) for key in mistyped_keys), "")
-
-
-def _is_mistyped_key(key: str) -> bool:
-    return has_invisible(key) or bool(without_invisible(key[:1])) or hides_syntax(key, begins_line=True)
-
-
-def _describe_character(node: yaml.ScalarNode, lookalike: str) -> str:
-    return (
-        f"has {node.value!r} in {_line(node)}, which {lookalike}; if this is intended, quote the whole value"
-    )
-
-
-def _decimal_comma(node: yaml.MappingNode) -> str:
-    """Describe a decimal comma in a mapping such as `{lr: 0,05}`; return "" if there is none."""
-    for (name, value), (rest, nothing) in pairwise(node.value):
-        if not all(isinstance(part, yaml.ScalarNode) for part in (name, value, rest, nothing)):
-            continue
-        written = f"{value.value},{rest.value}"
-        touching = rest.start_mark.index == value.end_mark.index + 1
-        if touching and not nothing.value and (remedy := mistyped_number(written)):
-            return f"has {name.value}: {written} in {_line(rest)}, which {remedy}"
+        return _duplicate(node)
+    is_unquoted = isinstance(node, yaml.ScalarNode) and node.style is None
+    if is_unquoted and (found := _MEANT_AS_SYNTAX.search(node.value)):
+        return (
+            f"{_line(node)} has {describe_character(found[0])}: retype it, or quote {node.value!r} if the "
+            "character belongs to the value"
+        )
     return ""
 
 
@@ -141,7 +58,7 @@ def _line(node: yaml.Node) -> str:
     return f"line {node.start_mark.line + 1}"
 
 
-class _Loader(TabLoader):
+class _Loader(yaml.SafeLoader):
     """Reads `1e-4` as a number and `1:30` as a string, as YAML 1.2 does and 1.1 does not."""
 
     def __init__(self, text: str) -> None:
@@ -171,6 +88,16 @@ _Loader.add_implicit_resolver(
     re.compile(r"[-+]?(?:0b[01_]+|0[0-7_]+|0x[0-9a-fA-F_]+|0|[1-9][\d_]*)$"),
     list("-+0123456789"),
 )
+
+
+def decode_yaml(data: bytes) -> str:
+    """Return the text of a YAML file, which is UTF-8 or UTF-16. Raises YamlProblem."""
+    try:
+        encoding = yaml.reader.Reader(data).encoding
+    except yaml.reader.ReaderError as error:
+        found = f"{error.character:#04x} at position {error.position}: {error.reason}"
+        raise YamlProblem(f"is not plain text in UTF-8 ({found}): save it as that") from error
+    return data.decode(str(encoding)).removeprefix("\ufeff")
 
 
 def load_yaml(text: str, source: str) -> Any:
@@ -218,8 +145,7 @@ def _reading(text: str, source: str) -> Iterator[_Loader]:
         written = f"line {line} contains U+{ord(text[error.position]):04X} (a control character): delete it"
         raise YamlProblem(f"is malformed: {written}") from error
     except yaml.YAMLError as error:
-        cause = _invisible_cause(text) or f"{error}{_hint(error, text)}"
-        raise YamlProblem(f"is malformed: {cause}") from error
+        raise YamlProblem(f"is malformed: {error}{_hint(error, text)}") from error
     except RecursionError as error:
         raise YamlProblem(TOO_DEEP) from error
     except ValueError as error:  # such as the date 2024-99-99
@@ -230,50 +156,17 @@ def _hint(error: yaml.YAMLError, text: str) -> str:
     """Return a line to append to a syntax error, about its likely cause; "" if none is known."""
     if text.lstrip().startswith("```"):
         return "\nremove the lines with ```: they are Markdown, not YAML"
-    if _TAB in str(error):
-        return "\nindent with spaces: YAML does not allow tabs"
-    marks = (getattr(error, name, None) for name in ("problem_mark", "context_mark"))
-    places = [mark.line for mark in marks if mark is not None]
-    lines = text.split("\n")
-    for line in places:
-        if lookalike := describe_lookalike("".join(lines[line : line + 1])):
-            return f"\nline {line + 1} {lookalike}"
+    if r"character '\t'" in str(error):
+        return "\nuse spaces: this YAML parser does not allow tabs"
+    for number, line in enumerate(text.split("\n"), 1):
+        if found := re.search(_UNUSUAL_SPACE, line.partition("#")[0]):
+            return f"\nline {number} has {describe_character(found[0])}: replace it with a plain space"
     return ""
-
-
-def _invisible_cause(text: str) -> str:
-    """Name the line whose invisible character breaks the syntax; "" if there is none.
-
-    The parser notices such a character only in a later line. It is the cause if the error changes without it.
-    """
-    error = _syntax_error(text)
-    lines = text.split("\n")
-    if error is None:
-        return ""
-    suspects = [number for number, line in enumerate(lines[: error[0] + 1]) if without_invisible(line)]
-    for number in suspects[-_SUSPECTS:]:
-        texts = (
-            "\n".join([*lines[:number], line, *lines[number + 1 :]])
-            for line in without_invisible(lines[number])
-        )
-        if any(_syntax_error(other) != error for other in texts):
-            return f"line {number + 1} {describe_lookalike(lines[number])}"
-    return ""
-
-
-def _syntax_error(text: str) -> tuple[int, str | None] | None:
-    """Return the line (from 0) and the message of the first YAML syntax error; None if there is none."""
-    try:
-        for _ in yaml.parse(text, _Loader):
-            pass
-    except yaml.MarkedYAMLError as error:
-        return text.count("\n", 0, error.problem_mark.index if error.problem_mark else 0), error.problem
-    return None
 
 
 def _refuse_mistakes(root: yaml.Node) -> None:
     for node in _nodes(root):
-        if mistake := find_mistake(node):
+        if mistake := _find_mistake(node):
             raise YamlProblem(mistake)
 
 

@@ -19,7 +19,6 @@ from backupsync.optim.optimizer import (
 )
 from backupsync.spec import OptimizerSpec, Problem
 from backupsync.spec.suggestions import in_program_or_ddp_mode
-from backupsync.spec.text_encoding import mistyped_number
 from backupsync.wire.messages import TensorEntry
 
 FIELD: Final = "spec.training.optimizer"
@@ -170,7 +169,9 @@ def _mistyped(value: object) -> str:
         return "is a string: write null, or omit the field"
     if re.fullmatch(r"\(.*\)|[^\[,]+(, [^,]+)+", value):
         return f"is a string: write a list as [{value.strip('()')}]"
-    return mistyped_number(value)
+    if re.fullmatch(r"-?\d+,[\de-]+", value):
+        return f"has a decimal comma: write {value.replace(',', '.')}"
+    return ""
 
 
 def _failure(spec: OptimizerSpec, keywords: dict[str, Any], tensor: torch.Tensor) -> str | None:

@@ -1,6 +1,5 @@
 """Translates pip's requirements files into `spec.program.requirements` and pip's environment variables."""
 
-import codecs
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -169,14 +168,17 @@ class Requirements:
 def _lines(file: Path) -> Iterator[str]:
     """Return the lines of a requirements file, with continuations joined and comments removed."""
     try:
-        data = read_bounded(file, MAX_BYTES, "list only packages in it")
+        text = read_bounded(file, MAX_BYTES, "list only packages in it").decode("utf-8-sig")
     except OSError as error:
         raise BackupSyncError(
             f"--requirements {file}: cannot be read: {error.strerror}; name a local file"
         ) from error
-    # PowerShell writes the output of `pip freeze` in UTF-16.
-    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-    lines = (re.sub(r"(^|\s)#.*", "", line) for line in data.decode(encoding, "replace").splitlines())
+    except UnicodeDecodeError as error:
+        raise BackupSyncError(
+            f"--requirements {file}: is not plain text in UTF-8 ({error.reason} at position {error.start}): "
+            "save it as that"
+        ) from error
+    lines = (re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines())
     continued = "\n".join(lines).replace("\\\n", "")
     return filter(None, (" ".join(line.split()) for line in continued.split("\n")))
 

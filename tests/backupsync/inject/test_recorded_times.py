@@ -27,9 +27,8 @@ def read(tmp_path):
     [
         PLAIN,
         codecs.BOM_UTF8 + PLAIN.encode(),
-        PLAIN.replace("\n", "\r\n").encode("utf-16"),
-        PLAIN.replace(",", "\t").encode("utf-16"),
-        codecs.BOM_UTF16_BE + PLAIN.encode("utf-16-be"),
+        PLAIN.replace("\n", "\r\n"),
+        PLAIN.replace(",", "\t"),
         PLAIN.replace("\n", "\r"),
         GERMAN,
         GERMAN.replace(";", "\t"),
@@ -83,8 +82,9 @@ def test_one_unambiguous_number_decides_the_decimal_mark_of_its_column(read):
         (
             b"iteration,rank,seconds\n0,0,1 \xb5s\n",
             "recorded.path",
-            ["0xb5 (\u00b5 in Windows-1252) in line 2"],
+            ["UTF-8", "position 29", "save it"],
         ),
+        (PLAIN.encode("utf-16"), "recorded.path", ["UTF-8", "save it"]),
     ],
     ids=lambda value: repr(value)[:40],
 )

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import typer
 from documents import manifest_text
+from message_facts import mentions
 
 from backupsync.kube.template_validation import container_of, pod_spec_of
 from backupsync.spec import parse_manifest
@@ -78,6 +79,9 @@ def test_a_requirements_file_is_read_as_pip_reads_it():
     lines += ["--extra-index-url=https://a.example", "--extra-index-url https://b.example"]
     lines += ["timm==1.0 ; python_version > '3' \\", "  --hash=sha256:00  # why"]
     Path("more/all.txt").write_text("\r\n".join(lines), encoding="utf-16")
+    refused = call("submit --dry-run --requirements more/all.txt train.py")
+    assert mentions(refused.stderr, "more/all.txt", "UTF-8", "save it")
+    Path("more/all.txt").write_text("\r\n".join(lines), encoding="utf-8-sig")
     result = call("submit --dry-run --requirements more/all.txt train.py")
     job = parse_manifest(result.stdout)
     assert job.spec.program.requirements == ["pyyaml", "timm==1.0 ; python_version > '3'", "PyYAML<7"]
