@@ -183,6 +183,10 @@ def _read_rows(path: Path) -> Iterator[tuple[int, Any]]:
         why = f"cannot be read as UTF-8 ({error.reason} at position {error.start}): save it as that"
         raise _Unusable("recorded.path", str(path), why) from error
     _check_lines(text, path)
+    if text.lstrip().startswith("```"):
+        raise _Unusable("recorded.path", str(path), "is Markdown: remove the lines with ```")
+    if re.match(r"\s*\[\s*\{", text):
+        raise _Unusable("recorded.path", str(path), f"is a JSON array: remove its brackets, and {_ONE_ROW}")
     if path.suffix.lower() in _JSON or text.lstrip().startswith("{"):
         return _jsonl(text)
     return _table(text)
@@ -256,6 +260,8 @@ def _add_row(row: Any, times: _Rows) -> Iterator[tuple[str, str]]:
 
 def _parse_index(value: object) -> int | None:
     """Parse an iteration or rank, accepting the "1.0" that some tools write for 1; None if invalid."""
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
     try:
         number = int(re.sub(r"[.,]0$", "", value)) if isinstance(value, str) else value
     except ValueError:

@@ -329,13 +329,13 @@ class JobDirectory:
 
     def _decode(self, path: Path, kind: type[T]) -> T:
         with _decoding(path):
-            return msgspec.json.decode(self._read(path), type=kind)
+            return msgspec.json.decode(self._read(path).decode("utf-8-sig"), type=kind)
 
 
 @contextmanager
 def _decoding(path: Path) -> Iterator[None]:
     try:
         yield
-    except (msgspec.MsgspecError, RecursionError) as error:
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         message = f"{path} is corrupt: {error}; {_START_OVER}"
         raise BackupSyncError(message) from error

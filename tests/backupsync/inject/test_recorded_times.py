@@ -55,6 +55,10 @@ def test_the_file_name_may_be_upper_case(read):
     assert read('{"iteration": 0, "rank": 0, "seconds": 2}\n', "T.JSONL") == ({0: [2.0]}, [])
 
 
+def test_json_may_write_a_whole_number_with_a_fraction_of_zero(read):
+    assert read('{"iteration": 1.0, "rank": 0.0, "seconds": 2}\n', "t.jsonl") == ({0: [None, 2.0]}, [])
+
+
 def test_one_unambiguous_number_decides_the_decimal_mark_of_its_column(read):
     known = "iteration;rank;seconds\n0;0;1,125\n1;0;0,5\n2;0;1.234,5\n"
     assert read(known) == ({0: [1.125, 0.5, 1234.5]}, [])
@@ -84,6 +88,8 @@ def test_one_unambiguous_number_decides_the_decimal_mark_of_its_column(read):
             "recorded.path",
             ["UTF-8", "position 29", "save it"],
         ),
+        (f"```csv\n{PLAIN}```\n", "recorded.path", ["Markdown", "remove the lines"]),
+        ('[\n {"iteration": 0, "rank": 0, "seconds": 2}\n]', "recorded.path", ["JSON array", "on each line"]),
         (PLAIN.encode("utf-16"), "recorded.path", ["UTF-8", "save it"]),
     ],
     ids=lambda value: repr(value)[:40],

@@ -4,10 +4,12 @@ import os
 from pathlib import Path
 
 import pytest
+from documents import manifest_text
 
 from backupsync.errors import BackupSyncError
 from backupsync.lifecycle.types import AggregatorIntent, JobStatus
 from backupsync.runtime.oom_counter import oom_kills
+from backupsync.spec import parse_manifest
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.files import tail, write_atomically
 from backupsync_client.local.state_directory import JobDirectory, RunSettings, state_root
@@ -38,6 +40,15 @@ def test_what_is_written_is_read_back(tmp_path):
     assert home.exists
     assert home.read_settings() == facts
     assert home.read_status().aggregator.attempt == 3
+
+
+def test_a_file_that_an_editor_saved_with_a_byte_order_mark_is_read(tmp_path):
+    home = JobDirectory(tmp_path, "digits")
+    home.create()
+    job = parse_manifest(manifest_text("workers: 2"))
+    home.write_job(job)
+    home.job_file.write_text(home.job_file.read_text(), encoding="utf-8-sig", newline="\r\n")
+    assert home.read_job() == job
 
 
 def test_a_corrupt_file_is_reported_with_a_remedy(tmp_path):
