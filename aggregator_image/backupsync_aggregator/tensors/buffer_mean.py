@@ -63,6 +63,7 @@ class BufferState:
         ]
         self._checked_buffers = buffer_arrays(slot for slot in checked if slot.entry.role == "buffer")
         self._checked_parameters = buffer_arrays(slot for slot in checked if slot.entry.role != "buffer")
+        self._has_parameters = any(slot.entry.role != "buffer" for slot in schema.buffer_section)
         self._buffers = buffer_arrays(slot for slot in schema.buffer_slots if slot.entry.role == "buffer")
         self.section = torch.zeros(schema.section_bytes(schema.buffer_slots), dtype=torch.uint8)
         """The bytes of all buffers in one tensor, at the offsets that `Schema.buffer_slots` gives."""
@@ -139,10 +140,7 @@ class BufferState:
 
     def were_written(self, data: Buffer) -> bool:
         """Whether the packed buffers that a worker has sent show that its program writes to the model."""
-        slots = self._schema.buffer_section
-        if any(slot.entry.role != "buffer" for slot in slots):
-            return True
-        return not torch.equal(copy_in(data), self.section)
+        return self._has_parameters or not torch.equal(copy_in(data), self.section)
 
 
 def _has_finite_sum(values: Tensor) -> bool:

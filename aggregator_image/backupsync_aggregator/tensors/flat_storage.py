@@ -70,6 +70,20 @@ class Piece(NamedTuple):
     parts: tuple[Part, ...]
 
 
+class _Place(NamedTuple):
+    """Where a tensor lies in its span's array, in a form from which one call of torch makes its view."""
+
+    span: int
+    first: int
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+
+    @classmethod
+    def of(cls, slot: Slot, span: Span, number: int) -> "_Place":
+        first = (slot.offset - span.start) // ITEM_BYTES[span.dtype]
+        return cls(number, first, slot.entry.shape, torch.empty(slot.entry.shape, device="meta").stride())
+
+
 def spans(slots: Sequence[Slot], total: int) -> tuple[Span, ...]:
     """Group the tensors of a packed byte array of `total` bytes into runs of adjacent ones of one dtype."""
     runs: list[list[Slot]] = []
@@ -135,23 +149,21 @@ class MasterWeights:
         self._previous = self._arrays
         """The arrays that held the master weights before `move_into` last gave them new memory. `carry_over`
         copies the values from there."""
-        self.views = [torch.empty(0, dtype=array.dtype) for array, _, _ in self._places()]
+        self._places = [
+            _Place.of(slot, span, number) for number, span in enumerate(self._spans) for slot in span.slots
+        ]
+        self.views = [torch.empty(0, dtype=self._arrays[place.span].dtype) for place in self._places]
         self._parts: list[tuple[Part, torch.Tensor]] = []
         self._rebind_views()
-
-    def _places(self) -> Iterator[tuple[torch.Tensor, Slot, int]]:
-        """Yield for each trainable tensor its flat array, its packed location, and its start in the array."""
-        for span, array in zip(self._spans, self._arrays, strict=True):
-            for slot in span.slots:
-                yield array, slot, (slot.offset - span.start) // ITEM_BYTES[span.dtype]
 
     def _rebind_views(self) -> None:
         """Point the per-tensor views of the master weights at the flat arrays' current memory.
 
         The view objects themselves are kept, because the optimizer tracks them by identity.
         """
-        for view, (array, slot, first) in zip(self.views, self._places(), strict=True):
-            view.data = array[first : first + elements(slot.entry)].view(slot.entry.shape)
+        starts = [array.storage_offset() for array in self._arrays]
+        for view, (span, first, shape, strides) in zip(self.views, self._places, strict=True):
+            view.data = self._arrays[span].as_strided(shape, strides, starts[span] + first)
         for part, view in self._parts:
             self._rebind_part(part, view)
 
