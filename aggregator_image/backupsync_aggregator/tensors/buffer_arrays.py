@@ -34,7 +34,8 @@ class BufferArray:
 
     def bits(self, data: Buffer) -> Bits:
         """Return a copy of the array's elements in the packed buffers `data`."""
-        return np.frombuffer(data, _ROW).take(self._rows).view(self._unsigned)
+        bits: Bits = np.frombuffer(data, _ROW).take(self._rows).view(self._unsigned)
+        return bits
 
     def values(self, data: Buffer) -> Tensor:
         """Return the same copy as `bits`, as a tensor of the array's dtype."""
