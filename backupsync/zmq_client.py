@@ -60,7 +60,9 @@ class Link(Generic[M]):
         wire: WireSpec,
         max_payload: int,
         decoder: Decoder[M],
+        io_thread: int | None = None,
     ) -> None:
+        """Connect. `io_thread` is the index of the context's thread that carries the traffic."""
         self._name = address.name
         self._decoder = decoder
         self._lock = threading.RLock()
@@ -77,6 +79,8 @@ class Link(Generic[M]):
         self._socket = context.socket(zmq.DEALER)
         try:
             _configure(self._socket, wire, largest_message(max_payload))
+            if io_thread is not None:
+                self._socket.affinity = 1 << io_thread
             if address.server_key is not None:
                 self._socket.curve_publickey, self._socket.curve_secretkey = zmq.curve_keypair()
                 self._socket.curve_serverkey = address.server_key

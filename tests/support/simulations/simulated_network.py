@@ -126,7 +126,9 @@ class Server:
 class Client:
     """Takes the place of the connecting `zmq_client.Link`."""
 
-    def __init__(self, network: "Network", _context, address, _wire, max_payload: int, decoder) -> None:
+    def __init__(
+        self, network: "Network", _context, address, _wire, max_payload: int, decoder, _io_thread=None
+    ) -> None:
         self.inbox, self.sockets = deque(), (self,)
         self.received_bytes = self.sent_bytes = 0
         self._network, self._others, self._lost = network, (), False

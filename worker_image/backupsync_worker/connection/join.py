@@ -1,18 +1,21 @@
 """Joins a worker to its job, or fetches the starting weights."""
 
 import logging
+import math
+import os
 import random
 import secrets
 import time
 from collections.abc import Callable
 from contextlib import closing
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import zmq
 
 from backupsync.connector import Connector, expect
 from backupsync.errors import Refused as RefusedError
 from backupsync.launch_config import WorkerLaunch
+from backupsync.runtime.cpu_usage import cpu_limit
 from backupsync.spec import JobSpec
 from backupsync.wire.frames import FROM_AGGREGATOR
 from backupsync.wire.messages import (
@@ -33,6 +36,9 @@ from backupsync.zmq_client import Address, ConnectionLost, Link
 
 _FIRST_PAUSE_SECONDS = 0.05
 _LONGEST_PAUSE_SECONDS = 2.0
+_MAX_IO_THREADS: Final = 4
+"""The most ZeroMQ I/O threads. Each moves 30 to 50 Gbit/s without encryption, so four fill a link of
+100 Gbit."""
 T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
@@ -54,6 +60,15 @@ class FetchedWeights(NamedTuple):
     them."""
 
 
+def _count_io_threads(shards: int) -> int:
+    """Return how many I/O threads a worker can use. A single thread carries each connection.
+
+    Threads that wait for each other's CPU would make the machine seem contended.
+    """
+    cpus = min(cpu_limit(), os.cpu_count() or 1)
+    return max(1, min(_MAX_IO_THREADS, shards, math.ceil(cpus)))
+
+
 class Joiner:
     """Connects a worker to the aggregator, retrying with backoff until it succeeds or is refused for good."""
 
@@ -68,8 +83,9 @@ class Joiner:
         self.device = ""
         """A description of the devices that hold the model, such as `cuda:0 (NVIDIA L4)`, for the job's
         status."""
+        self._io_threads = _count_io_threads(spec.aggregation.shard_replicas)
         key = launch.key()  # may raise, so before there is a context to close
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(self._io_threads)
         self._connector = Connector(
             self._context,
             launch.endpoint,
@@ -143,11 +159,12 @@ class Joiner:
     def connect_to_shard(self, index: int, endpoint: str, max_payload: int) -> Link[ShardToWorker]:
         """Open a connection to a parameter server shard, which the caller must authenticate and close.
 
-        `max_payload` limits the payload bytes of a received message. `index` only names the shard in
-        messages.
+        `max_payload` limits the payload bytes of a received message. `index` is the shard's.
         """
         address = Address(endpoint, self._connector.server_key, f"shard {index} at {endpoint}")
-        return Link(self._context, address, self._wire, max_payload, SHARD_TO_WORKER)
+        # ZeroMQ's own choice goes by a load that lags behind connections that are opened in quick succession.
+        io_thread = index % self._io_threads
+        return Link(self._context, address, self._wire, max_payload, SHARD_TO_WORKER, io_thread)
 
     def _attempt(self, schema: Schema, max_payload: int, check: Callable[[], None]) -> JoinedConnection:
         link, welcome = self._connector.connect(
