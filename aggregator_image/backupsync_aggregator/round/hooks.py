@@ -8,7 +8,7 @@ from backupsync.wire.messages import Commit
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.round.features import adaptive_wait
 from backupsync_aggregator.round.features.balancing import batch_sizes, small_batches
-from backupsync_aggregator.round.features.evaluation import evaluation_scheduler
+from backupsync_aggregator.round.features.evaluation import evaluation_scheduler, evaluator_choice
 from backupsync_aggregator.round.features.redistribution import redistribution
 from backupsync_aggregator.round.features.streams import data_shards, shard_reports, streams
 from backupsync_aggregator.round.state import State
@@ -40,6 +40,7 @@ def on_commit(
     """
     adaptive_wait.note_answer(state, worker, assignment)
     batch_sizes.measure(state, worker, assignment, commit, late=late)
+    evaluator_choice.note_step(worker, commit, late=late)
     shard_reports.on_commit(state, worker, assignment, commit)
     streams.on_commit(state, worker, assignment)
 
@@ -61,6 +62,7 @@ def after_update(state: State) -> None:
     Call it before `state.current` is replaced for the next iteration.
     """
     data_shards.note_update(state)
+    evaluator_choice.note_update(state)
     adaptive_wait.note_late_workers(state)  # first, as it must see whether the iteration was redistributed
     redistribution.close_global_batch(state)
 
