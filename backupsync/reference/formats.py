@@ -86,7 +86,7 @@ def model_sections(root: type[BaseModel]) -> Iterator[str]:
     yield from _section("The document", schema, definitions, dict(_PREFERRED_PATHS))
 
 
-def struct_sections(module: ModuleType) -> Iterator[str]:
+def struct_sections(module: ModuleType, *, defaults: bool = True) -> Iterator[str]:
     """Yield a Markdown section on the fields of each public struct in a module.
 
     The text comes from the docstrings of the struct and of its public base classes.
@@ -103,7 +103,8 @@ def struct_sections(module: ModuleType) -> Iterator[str]:
         title = ast.literal_eval(tags[0]) if tags else node.name
         rows = [row for part in (*bases[node], node) for row in _struct_rows(part)]
         if rows:
-            yield f"## `{title}`\n\n{ast.get_docstring(node)}\n\n{markdown_table(_HEADINGS, rows)}\n"
+            headings, *cells = (row if defaults else (*row[:2], row[3]) for row in (_HEADINGS, *rows))
+            yield f"## `{title}`\n\n{ast.get_docstring(node)}\n\n{markdown_table(headings, cells)}\n"
 
 
 def _page(head: str, sections: Iterator[str]) -> str:

@@ -19,7 +19,7 @@ _HEAD: Final = """\
 
 Every condition, event and warning of a job has a reason, which is one CamelCase word, and a message. Read the
 message first, because it names the field, the value and the fix. Then look up the reason here. An entry
-without "What to do" needs no action. If you have no reason to look up, start with
+without a remedy needs no action. If you have no reason to look up, start with
 [Slow, stuck or failed](../guide/troubleshooting.md).
 """
 _EXIT_CODES: Final = "Exit codes of a job's processes"
@@ -47,7 +47,7 @@ def _section(group: groups.Group) -> Iterator[str]:
         yield f"### {entry.reason}"
         yield entry.meaning
         if entry.remedy:
-            yield f"**What to do:** {entry.remedy}"
+            yield f"**Remedy:** {entry.remedy}"
 
 
 def _exit_table() -> str:

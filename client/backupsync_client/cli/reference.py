@@ -171,7 +171,7 @@ _STATUS_PATHS: Final = {
     status_fields.AppliedRule: "status.stragglerRule",
 }
 _SIGNATURE_WIDTH: Final = 80
-_HEADINGS: Final = ("argument or option", "default", "description")
+_HEADINGS: Final = ("argument or option", "description")
 
 
 def markdown(docstring: str) -> str:
@@ -282,8 +282,8 @@ def pages() -> dict[str, str]:
             f"## `Client`\n\n{class_docstring(source, 'Client')}\n",
             *methods,
             *_errors(),
-            *struct_sections(job_types),
-            *struct_sections(types),
+            *struct_sections(job_types, defaults=False),
+            *struct_sections(types, defaults=False),
             *_status_types(),
         ]
     )
@@ -336,9 +336,9 @@ def _commands() -> Iterator[str]:
         yield f"## `backupsync {name}`\n\n```text\n{usage}\n```\n\n{text}\n{table}{backend_line}"
 
 
-def _row(parameter: Any) -> tuple[str, str, str]:
-    default = f"`{value}`" if (value := default_of(parameter)) else ""
-    return f"`{spelling(parameter)}`", default, _flags_as_code(parameter.help)
+def _row(parameter: Any) -> tuple[str, str]:
+    default = f" (default: `{value}`)" if (value := default_of(parameter)) else ""
+    return f"`{spelling(parameter)}`", _flags_as_code(parameter.help) + default
 
 
 def _flags_as_code(text: str) -> str:
