@@ -84,7 +84,7 @@ class Messenger:
             self._aggregator_attempt,
             effect.iteration,
             effect.ticket,
-            effect.next_ticket,
+            effect.next_tickets,
             effect.to_the_end,
             store.rate.local(effect.workers) or UNSET,
             serial=UNSET if serial is None else serial,

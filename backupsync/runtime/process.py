@@ -54,6 +54,23 @@ def memory_limit_bytes() -> int | None:
     return limit if limit < _NO_MEMORY_LIMIT else None
 
 
+def free_memory_bytes() -> int | None:
+    """Return how much more memory this process's cgroup may use, or None if it has no limit.
+
+    The page cache counts as free, because the kernel gives it up.
+    """
+    limit = memory_limit_bytes()
+    file = None if limit is None else cgroup_file("memory", "memory.stat")
+    if limit is None or file is None:
+        return None
+    try:
+        counters = dict(line.split() for line in file.read_bytes().splitlines())
+        # cgroup v1 calls the anonymous memory "rss".
+        return max(0, limit - sum(int(counters.get(name, 0)) for name in (b"anon", b"rss", b"shmem")))
+    except (OSError, ValueError):
+        return None
+
+
 def raise_open_file_limit() -> None:
     """Raise the soft limit to the hard one. The usual 1024 only protects `select`, which is not used."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

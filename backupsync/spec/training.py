@@ -161,11 +161,15 @@ class StopSpec(SpecModel):
         return self
 
 
+PREFETCH_FACTOR: Final = 2
+"""How many mini-batches a worker reads ahead for each of its loader processes, as a `DataLoader` does."""
+
+
 class LoaderSpec(SpecModel):
     """Data loader settings of each worker."""
 
     workers: int = Field(default=0, ge=0, le=64)
-    """Number of loader processes that prefetch batches. 0 loads them in the worker process."""
+    """Number of loader processes. Each prefetches two batches. 0 loads them in the worker process."""
     pin_memory: bool = True
     """Whether to use pinned memory for batches when the device is a GPU."""
     drop_last: bool = False

@@ -784,8 +784,8 @@ class DataShardReads(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     batches: dict[Index, DataShardBatch]
     """For each assigned ticket (a mini-batch's index in the job), the data shard and the mini-batch in it to
     read."""
-    following: DataShardBatch | None = None
-    """The mini-batch that the worker should prefetch after the assigned ones; None if there is none."""
+    following: tuple[DataShardBatch, ...] = ()
+    """The mini-batches that the worker should prefetch after the assigned ones."""
     held: tuple[DataShard, ...] | None = None
     """The shards of the streamed dataset that the worker should keep open; None to keep all that it has
     opened."""
@@ -806,9 +806,8 @@ class Assign(Message, tag="assign", frozen=True):
     epoch: Index
     iteration: Index
     ticket: Index
-    next_ticket: Index | None
-    """The index of the mini-batch that the worker will probably get next, as a hint for prefetching; None for
-    no hint."""
+    next_tickets: tuple[Index, ...]
+    """The tickets that the worker will probably get next, in order, as a hint for prefetching."""
     to_the_end: bool
     """Whether the worker must finish computing even if its gradient is already too late, so that its full
     compute time is measured."""
@@ -821,7 +820,7 @@ class Assign(Message, tag="assign", frozen=True):
     ranges: dict[Index, tuple[tuple[Index, Index], ...]] | UnsetType = UNSET
     """By ticket (a mini-batch's index), the [start, stop) ranges of shuffled examples that make up the
     mini-batch, where they do not follow from its index and the batch size. That applies to `ticket` and
-    `next_ticket` if a resume has regrouped the examples or one is unreadable, and to each of `batches` that
+    `next_tickets` if a resume has regrouped the examples or one is unreadable, and to each of `batches` that
     is not a whole mini-batch."""
     batches: Annotated[tuple[Index, ...], Meta(min_length=1)] | UnsetType = UNSET
     """The indices of the mini-batches to accumulate into one gradient, of which `ticket` is the first. It is

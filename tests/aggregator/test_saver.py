@@ -113,3 +113,11 @@ def test_the_memory_limit_is_read_from_either_version_of_cgroups(name, text, lim
     (tmp_path / name).write_text(text)
     monkeypatch.setattr(process, "cgroup_file", lambda _, wanted: tmp_path / name if wanted == name else None)
     assert process.memory_limit_bytes() == limit
+
+
+@pytest.mark.parametrize("counters", ["anon 300\nfile 600\nshmem 100\n", "cache 600\nrss 300\nshmem 100\n"])
+def test_the_page_cache_counts_as_free_memory_in_either_version_of_cgroups(counters, tmp_path, monkeypatch):
+    (tmp_path / "memory.max").write_text("1000\n")
+    (tmp_path / "memory.stat").write_text(counters)
+    monkeypatch.setattr(process, "cgroup_file", lambda _, name: tmp_path / name)
+    assert process.free_memory_bytes() == 600

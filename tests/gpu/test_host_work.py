@@ -87,7 +87,7 @@ def test_the_next_mini_batch_is_collated_and_pinned_in_the_background(monkeypatc
 
     monkeypatch.setattr(batches_module, "pinned", record)
     with Batches(data, 4, 0, loader=LoaderSpec(workers=1), pin_for=GPU) as batches:
-        batches.get(0, next_ticket=5)
+        batches.get(0, [5])
         assert prefetched.wait(120)
         (batch,) = batches.get(5)
     assert batch.data.is_pinned()

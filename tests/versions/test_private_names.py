@@ -37,7 +37,7 @@ NAMES = {
         _start_workers _storage_Use_Count _timeout _u _use_python_reducer _v _version _exit_barrier
         _world _backend _end_coalescing _cuda_synchronize _accelerator_synchronizeDevice
         _contextlib _internal _untyped_storage _schedulers _milestones _num_yielded _python_dispatch
-        _optimizer_step_pre_hooks _optimizer_step_post_hooks _wrapped_by_lr_sched""",
+        _optimizer_step_pre_hooks _optimizer_step_post_hooks _wrapped_by_lr_sched _utils""",
 }
 NOT_IN_EVERY_SOURCE = """_get_sequence_number_for_group _Options _raw_saved_ _dump_fr_trace
     _dump_nccl_trace _saved_other"""

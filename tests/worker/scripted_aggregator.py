@@ -138,9 +138,9 @@ class ScriptedAggregator:
         self.send(Parameters(self.epoch, iteration, "moving", 0, total, memory.region))
 
     def assign(
-        self, iteration: int, ticket: int, to_the_end: bool = False, next_ticket: int | None = None
+        self, iteration: int, ticket: int, to_the_end: bool = False, next_tickets: tuple[int, ...] = ()
     ) -> None:
-        self.send(Assign(self.epoch, iteration, ticket, next_ticket, to_the_end))
+        self.send(Assign(self.epoch, iteration, ticket, next_tickets, to_the_end))
 
     def gradient(self) -> tuple[Commit, bytes]:
         """The next gradient: its COMMIT and its bytes."""

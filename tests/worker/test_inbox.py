@@ -18,7 +18,7 @@ def part(iteration, offset, size, total=TOTAL, epoch=1):
 
 
 def assign(iteration, ticket, to_the_end=False, epoch=1):
-    return Assign(epoch, iteration, ticket, None, to_the_end)
+    return Assign(epoch, iteration, ticket, (), to_the_end)
 
 
 def inbox():
@@ -136,6 +136,6 @@ def test_a_ticket_whose_gradient_was_a_duplicate_can_be_assigned_again_in_its_it
 @pytest.mark.parametrize("is_share", [False, True])
 def test_only_the_examples_of_a_refused_share_are_tried_again(is_share):
     box = inbox()
-    box.take(Assign(1, 3, 7, None, False, batches=(7, 8)) if is_share else assign(3, 7), None)
+    box.take(Assign(1, 3, 7, (), False, batches=(7, 8)) if is_share else assign(3, 7), None)
     box.begin()
     assert box.is_tried_again(Verdict(3, 7, Outcome.REFUSED)) == is_share

@@ -49,9 +49,7 @@ def run(program, session):
 def compute(aggregator, iteration, ticket):
     """Return the COMMIT message of this ticket, and the sent value of the buffer."""
     aggregator.parameters(iteration)
-    aggregator.send(
-        Assign(aggregator.epoch, iteration, ticket, None, to_the_end=False, progress=iteration / 4)
-    )
+    aggregator.send(Assign(aggregator.epoch, iteration, ticket, (), to_the_end=False, progress=iteration / 4))
     commit = aggregator.receive(Commit)
     return commit, torch.frombuffer(bytearray(aggregator.payload), dtype=torch.float32)[0].item()
 

@@ -1986,8 +1986,8 @@ spec:
                     properties:
                       workers:
                         description: >-
-                          Number of loader processes that prefetch batches. 0 loads them in the worker
-                          process.
+                          Number of loader processes. Each prefetches two batches. 0 loads them in the
+                          worker process.
                         type: integer
                         minimum: 0
                         maximum: 64

@@ -42,6 +42,7 @@ class HostileWorld(RuleBasedStateMachine):
         everyone=st.booleans(),
         waits=st.booleans(),
         mobility=st.sampled_from([None, None, None, "movable", "movable", "no-state"]),
+        loaders=st.integers(0, 2),
     )
     def begin(
         self,
@@ -58,6 +59,7 @@ class HostileWorld(RuleBasedStateMachine):
         everyone,
         waits,
         mobility,
+        loaders,
     ):
         backups = backups if mode == "BackupSync" else 0
         batches = batches if mobility is None else None
@@ -77,7 +79,7 @@ class HostileWorld(RuleBasedStateMachine):
             backups,
             mode=mode,
             aggregation=aggregation,
-            training={**ends, "evaluation": evaluation},
+            training={**ends, "evaluation": evaluation, "loader": {"workers": loaders}},
             checkpoint={"best": best},
             origin=origin,
             dataset_length=(4 * batches - 1 if batches else None) if policy == "Redistribute" else UNSET,

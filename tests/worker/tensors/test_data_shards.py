@@ -150,7 +150,7 @@ class Worker:
     def read(self, index, number, state=None, **fields) -> list[int]:
         batch = DataShardBatch(DataShard(index, TOTAL), number)
         reads = DataShardReads(batches={7: batch}, states={} if state is None else {7: state}, **fields)
-        self.batches.stream.continue_from(Assign(1, 1, 7, None, False, data_shards=reads))
+        self.batches.stream.continue_from(Assign(1, 1, 7, (), False, data_shards=reads))
         (micro,) = self.batches.get(7)
         return micro.data.tolist()
 

@@ -29,7 +29,7 @@ class InlinePool:
         self.tasks.append(task)
         return self.done(self.fetch(task))
 
-    def submit_whole(self, ticket, tasks):
+    def submit_whole(self, ticket, tasks, *, is_urgent):
         return [self.done(self.finish(ticket, [self.submit(task).result() for task in tasks]))]
 
     def done(self, value):

@@ -14,6 +14,8 @@ import psutil
 import pytest
 import torch
 from message_facts import mentions
+from torch.utils.data import default_collate
+from torch.utils.data._utils.collate import default_collate_fn_map
 from waiting import eventually, runs
 
 from backupsync.errors import ProgramError
@@ -22,8 +24,10 @@ from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.data.loader_pool import LoaderDied
 
+from .test_loader_channel import batch_mappings, count_open_files, is_shared
+
 MODULE = """
-import os, random
+import os, random, time
 from pathlib import Path
 
 import numpy as np
@@ -69,7 +73,6 @@ class Dies(Augmented):
 class Hangs(Augmented):
     def __getitem__(self, index):
         Path(self.log).write_text(str(os.getpid()))
-        import time
         time.sleep(600)
 
 
@@ -117,6 +120,35 @@ class Program:
 
     def first(self, examples):
         return torch.tensor(examples[0][1])
+
+
+class Images(Augmented):
+    def __len__(self):
+        return 400
+
+    def __getitem__(self, index):
+        return torch.full((3, 64, 64), float(index)), index
+
+
+class OneCrashes(Images):
+    def __getitem__(self, index):
+        if index == self.log:
+            os.kill(os.getpid(), 9)
+        return super().__getitem__(index)
+
+
+class Meeting:
+    '''Collates only when `count` processes do so at the same time, apart from the first two mini-batches.'''
+
+    def __init__(self, folder, count, first):
+        self.folder, self.count, self.first = folder, count, first
+
+    def __call__(self, examples):
+        if examples[0][1] not in self.first:
+            (self.folder / str(os.getpid())).touch()
+            while len(os.listdir(self.folder)) < self.count:
+                time.sleep(0.01)
+        return examples[0][1]
 
 
 def with_a_function(examples):
@@ -189,7 +221,7 @@ def reading() -> Iterator[Callable[..., Batches]]:
 
 
 def numbers(batches: Batches, ticket: int, hint: int | None = None) -> Any:
-    (micro,) = batches.get(ticket, hint)
+    (micro,) = batches.get(ticket, [] if hint is None else [hint])
     tensor, fields = micro.data
     assert tensor.dtype == torch.bfloat16
     return tensor.tolist(), fields["raw"].tolist(), fields["n"].tolist()
@@ -242,13 +274,80 @@ def test_the_hinted_mini_batch_is_read_ahead_and_only_once(data, reading, tmp_pa
         return log.read_text().splitlines() if log.exists() else []
 
     batches = reading(data.Augmented(str(log)), 2)
-    batches.get(0, 1)
+    batches.get(0, [1])
     eventually(lambda: len(read()) == 40)
     batches.get(1)
     assert len(read()) == 40
     pids = {line.split()[1] for line in read()}
     assert str(os.getpid()) not in pids
     assert len(pids) == 2, "one mini-batch is shared out among the processes"
+
+
+def test_each_process_collates_another_mini_batch_at_the_same_time(data, reading, tmp_path):
+    folder = tmp_path / "collating"
+    folder.mkdir()
+    firsts = [reading(data.Images(), 0).indices(ticket)[0] for ticket in range(9)]
+    batches = reading(data.Images(), 4, collate=data.Meeting(folder, 4, firsts[:2]))
+    batches.get(0, range(1, 9))
+    eventually(lambda: len(list(folder.iterdir())) == 4)
+    assert [batches.get(ticket, range(ticket + 1, 9))[0].data for ticket in range(1, 9)] == firsts[1:]
+
+
+@pytest.mark.parametrize(("free_batches", "expected"), [(None, 4), (100, 4), (9, 2), (0, 1)])
+def test_as_many_mini_batches_are_read_ahead_as_the_memory_allows(
+    data, reading, monkeypatch, caplog, free_batches, expected
+):
+    batch_bytes = 3 * 8 * (3 * 64 * 64 * 4)  # three blocks of eight images
+    free_bytes = free_batches and free_batches * batch_bytes
+    monkeypatch.setattr("backupsync_worker.data.batches.free_memory_bytes", lambda: free_bytes)
+    batches = reading(data.Images(), 2)
+    for ticket in range(2):
+        batches.get(ticket, range(ticket + 1, ticket + 5))
+    assert list(batches._pending) == list(range(2, 2 + expected))
+    assert len(caplog.records) == (expected < 4)
+    assert all(
+        mentions(record.getMessage(), "loader.workers = 2", "memory limit") for record in caplog.records
+    )
+
+
+def test_collated_images_arrive_in_shared_memory_that_is_freed_also_if_they_are_dropped(data, reading):
+    dataset = data.Images()
+    reading(dataset, 1).close()  # starts the fork server
+    open_files = count_open_files()
+    mappings = len(batch_mappings())
+    batches = reading(dataset, 2)
+    for ticket in (0, 1, 2, 9, 10, 3):
+        images, labels = batches.get(ticket, range(ticket + 1, ticket + 5))[0].data
+        expected_images, expected_labels = default_collate([dataset[i] for i in batches.indices(ticket)])
+        assert torch.equal(images, expected_images)
+        assert torch.equal(labels, expected_labels)
+        assert is_shared(images.data_ptr())
+    del images
+    batches.get(15)
+    eventually(lambda: len(batch_mappings()) == mappings)
+    batches.get(16, range(17, 20))
+    loaders()[0].kill()
+    batches.close()
+    assert count_open_files() == open_files
+    assert len(batch_mappings()) == mappings
+
+
+def test_a_type_that_the_program_has_registered_with_default_collate_is_collated(
+    reading, monkeypatch, caplog
+):
+    monkeypatch.setitem(default_collate_fn_map, int, lambda batch, **_: sum(batch))
+    assert reading([1] * 40, 2).get(0)[0].data == 20
+    assert not caplog.records
+
+
+def test_a_crash_in_a_prefetched_mini_batch_fails_no_earlier_one(data, reading):
+    crashing = reading(data.Images(), 0).indices(3)[0]
+    batches = reading(data.OneCrashes(crashing), 2, checks=DataChecks())
+    batches.begin(job_has_trained=True)
+    for ticket in range(3):
+        batches.get(ticket, range(ticket + 1, ticket + 5))
+    with pytest.raises(LoaderDied):
+        batches.get(3, range(4, 8))
 
 
 @pytest.mark.parametrize(("workers", "held"), [(1, {}), (3, {}), (2, {"lock": lambda: 1})])
@@ -258,7 +357,7 @@ def test_collate_runs_in_loader_processes_where_it_can_and_gives_the_same_everyw
     collate = data.Program(**held).collate
     here, there = (reading(data.Augmented(), n, collate=collate, micro_batches=2) for n in (0, workers))
     for ticket in (0, 3, 1):
-        expected, got = here.get(ticket), there.get(ticket, ticket + 1)
+        expected, got = here.get(ticket), there.get(ticket, [ticket + 1])
         assert [m.examples for m in got] == [m.examples for m in expected]
         for name in ("sum", "drawn"):
             assert [m.data[name].tolist() for m in got] == [m.data[name].tolist() for m in expected]
@@ -272,7 +371,7 @@ def test_collate_runs_in_loader_processes_where_it_can_and_gives_the_same_everyw
 def test_the_result_of_collate_need_not_be_picklable(data, reading, caplog, kind, examples):
     batches = reading(getattr(data, kind)(), 2, collate=data.with_a_function)
     for ticket in range(1 if kind == "Stream" else 2):
-        assert batches.get(ticket, ticket + 1)[0].data["count"].item() == examples
+        assert batches.get(ticket, [ticket + 1])[0].data["count"].item() == examples
     (record,) = caplog.records
     assert "runs in the worker's main process" in record.getMessage()
 
@@ -299,7 +398,7 @@ def test_changes_to_the_dataset_take_effect_in_the_next_epoch(data, reading):
     batches = reading(dataset, 2, notice=lambda *output: reported.append(output))
 
     def read(ticket: int) -> list[int]:
-        (micro,) = batches.get(ticket, ticket + 1)
+        (micro,) = batches.get(ticket, [ticket + 1])
         return [column.unique().item() for column in micro.data]
 
     assert read(0) == [0, 0, 0, 1, 2]
@@ -332,7 +431,7 @@ def test_a_worker_reads_a_dataset_itself_whose_loader_processes_get_other_values
         batches = reading(data.OfLibrary(), 1, **options)
         batches.begin(job_has_trained=False)
         values = [
-            micro.data.unique().item() for ticket in range(4) for micro in batches.get(ticket, ticket + 1)
+            micro.data.unique().item() for ticket in range(4) for micro in batches.get(ticket, [ticket + 1])
         ]
     assert values == [3] * 4
     assert [reason for reason, _, _ in reported] == ["DataSetUnseen"]
@@ -413,7 +512,7 @@ def test_a_script_without_a_guard_runs_once_and_data_defined_in_it_is_refused(tm
 
 def test_closing_ends_every_process(data, reading):
     batches = reading(data.Augmented(), 2)
-    batches.get(0, 1)
+    batches.get(0, [1])
     started = loaders()
     assert len(started) == 2
     batches.close()
@@ -422,7 +521,7 @@ def test_closing_ends_every_process(data, reading):
 
 def test_closing_does_not_wait_for_a_read_that_hangs(data, reading, tmp_path):
     batches = reading(data.Hangs(str(tmp_path / "pid")), 1)
-    future = batches._submit(0)[0]
+    future = batches._submit(0, is_urgent=True)[0]
     pid = int(eventually(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text()))
     batches.close()
     assert not psutil.pid_exists(pid)

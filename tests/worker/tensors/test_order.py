@@ -106,19 +106,20 @@ def test_the_first_mini_batch_of_each_epoch_needs_no_list(monkeypatch, length):
 class InlinePool:
     """Stands in for loader processes, and reads at once."""
 
-    def __init__(self, read, _processes):
+    def __init__(self, read, _processes, collate):
         self._read = read
+        self._collate = collate
 
-    def submit(self, task):
+    def submit_whole(self, ticket, tasks, *, is_urgent):
         future = Future()
-        future.set_result(self._read(task))
-        return future
+        future.set_result(self._collate(ticket, list(map(self._read, tasks))))
+        return [future]
 
 
 def test_a_mini_batch_that_was_prefetched_in_another_order_is_read_again(monkeypatch):
     monkeypatch.setattr("backupsync_worker.data.batches.LoaderPool", InlinePool)
     batches = Batches(range(100), 4, 0, loader=LoaderSpec(workers=1))
     batches.set_order("keyed")
-    batches.get(0, next_ticket=1)
+    batches.get(0, [1])
     batches.set_order("list")
     assert batches.get(1)[0].data.tolist() == Batches(range(100), 4, 0).indices(1)

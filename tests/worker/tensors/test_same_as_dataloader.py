@@ -82,7 +82,7 @@ class Job:
         if self.is_sharded:
             self.unsent_states[rank] = states[-1]
         elif states:
-            self.workers[rank].stream.continue_from(Assign(1, 1, 0, None, False, stream_state=states[-1]))
+            self.workers[rank].stream.continue_from(Assign(1, 1, 0, (), False, stream_state=states[-1]))
 
     def assign_in_shard(self, rank, ticket):
         shard = DataShard(rank, WORKERS)
@@ -90,10 +90,11 @@ class Job:
         batches = {
             ticket: DataShardBatch(shard, position),
             self.next_ticket: DataShardBatch(shard, position + 1),
+            self.next_ticket + 1: DataShardBatch(shard, position + 2),
         }
         states = {ticket: self.unsent_states.pop(rank)} if rank in self.unsent_states else {}
         reads = DataShardReads(batches=batches, states=states)
-        self.workers[rank].stream.continue_from(Assign(1, 1, ticket, None, False, data_shards=reads))
+        self.workers[rank].stream.continue_from(Assign(1, 1, ticket, (), False, data_shards=reads))
 
     def run(self, loss_rate):
         per_epoch = self.workers[0].batches_per_epoch
@@ -104,7 +105,9 @@ class Job:
             if self.is_sharded:
                 self.assign_in_shard(rank, ticket)
             try:
-                parts = self.workers[rank].get(ticket, self.next_ticket if self.loader.workers else None)
+                parts = self.workers[rank].get(
+                    ticket, range(self.next_ticket, self.next_ticket + 2 * self.loader.workers)
+                )
             except EndOfData:
                 active = [other for other in active if self.is_sharded and other != rank]
                 continue

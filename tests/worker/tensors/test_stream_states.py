@@ -188,7 +188,7 @@ class Worker:
         return self.assigned(data_shards=DataShardReads(batches=batches, states={0: state}))
 
     def assigned(self, aggregator: int = 1, iteration: int = 1, **fields: Any) -> "Worker":
-        self.batches.stream.continue_from(Assign(aggregator, iteration, 0, None, to_the_end=False, **fields))
+        self.batches.stream.continue_from(Assign(aggregator, iteration, 0, (), to_the_end=False, **fields))
         return self
 
 

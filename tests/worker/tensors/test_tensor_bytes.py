@@ -1,18 +1,16 @@
 """Tensors are read as bytes whatever their strides, which torch ignores in a tensor with one element."""
 
-import pickle
-
 import pytest
 import torch
 
-from backupsync_worker.data.pickling import dumps
+from backupsync_worker.data.loader_channel import Pickled
 from backupsync_worker.tensors.device import bytes_of
 
 
 @pytest.mark.parametrize("batch_size", [1, 2])
 def test_a_column_of_a_batch_reaches_the_worker(batch_size):
     labels = torch.arange(5.0 * batch_size).view(batch_size, 5)[:, 2]
-    assert torch.equal(pickle.loads(dumps(labels)), labels)
+    assert torch.equal(Pickled.of(labels).load(), labels)
 
 
 def test_the_bytes_of_a_single_element_are_its_memory():

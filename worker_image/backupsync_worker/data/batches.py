@@ -11,7 +11,7 @@ total)` method is divided into data shards, and the job says which mini-batch of
 import functools
 import logging
 import random
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
@@ -25,9 +25,10 @@ from torch.utils.data import IterableDataset, default_collate
 from backupsync import reasons
 from backupsync.batch_ranges import BatchRange, ExampleRanges, LengthGrouping, OrderKind, batch_index
 from backupsync.errors import ProgramError
+from backupsync.runtime.process import free_memory_bytes
 from backupsync.spec.training import LoaderSpec
 from backupsync.wire.messages import DataShard, DataShardBatch, Ending, Mobility, StreamStart
-from backupsync_worker.data.collate import Collate, Collated, Collator
+from backupsync_worker.data.collate import Collate, Collated, Collator, is_default_extended
 from backupsync_worker.data.data_checks import DataChecks, DataSource
 from backupsync_worker.data.dataset_checks import COMPARED_EXAMPLES
 from backupsync_worker.data.length_groups import Lengths
@@ -72,6 +73,9 @@ example independently of the others. The test costs one read."""
 _TRIALS: Final = 3
 """How many groups of examples a worker may try, to test whether a dataset's `__getitems__` treats each
 example independently. There are several, since a group may have an unreadable example."""
+_MEMORY_PER_PREFETCHED: Final = 4
+"""The free memory that each prefetched mini-batch needs, as a multiple of its size. A loader process holds it
+three times for a moment: as examples, collated, and in shared memory. The rest is left for training."""
 
 _Key = int | DataShardBatch
 """Identifies a mini-batch: its number in the data, or in one of a stream's data shards."""
@@ -181,14 +185,15 @@ class Batches:
             )
         else:
             self._read = MapReader(dataset, seed)
-        self._loaders_collate = custom is not None or self._length is None
-        """Whether the loader processes also collate, as they do for a stream or a custom collate function.
-        Otherwise the worker collates, since `default_collate` is fast."""
+        self._loaders_collate = custom is not None or self._length is None or not is_default_extended()
+        """Whether the loader processes also collate. Otherwise they only read the examples."""
+        self._pending: dict[_Key, list[Future[Any]]] = {}
         # Start now: it takes seconds, and an unpicklable dataset should be reported early.
         self._pool = self._start_pool() if self._loader.workers else None
         self._pin_for = pin_for if pin_for and pin_for.type == "cuda" and self._loader.pin_memory else None
         self._pinning = ThreadPoolExecutor(1, thread_name_prefix="backupsync-pin-memory")
-        self._pending: dict[_Key, list[Future[Any]]] = {}
+        self._tasks_per_batch = 1
+        self._was_short_of_memory = False
         self._ranges: Mapping[int, ExampleRanges] = {}
         self._epoch = 0
         """The latest pass over the dataset for which a mini-batch was requested, counted from 0."""
@@ -384,25 +389,28 @@ class Batches:
             first = max(0, used - size)
         return epoch, slice(first, min(first + size, used))
 
-    def get(self, ticket: int, next_ticket: int | None = None, first: int | None = None) -> list[MicroBatch]:
+    def get(
+        self, ticket: int, next_tickets: Sequence[int] = (), first: int | None = None
+    ) -> list[MicroBatch]:
         """Return the micro-batches of the mini-batch with index `ticket`, on the device.
 
-        Loader processes, if there are any, prefetch mini-batch `next_ticket`. If one gradient covers several
+        Loader processes, if there are any, prefetch `next_tickets`. If one gradient covers several
         mini-batches and this is a later one, `first` is the index of the first. Raises EndOfData at the end
         of a stream, and whatever the dataset raises.
         """
         key: _Key = ticket
-        next_key: _Key | None = next_ticket
+        next_keys: Sequence[_Key] = next_tickets
         if isinstance(self.stream, ShardedStream):
-            key, next_key = self.stream.take(ticket, next_ticket, first)
+            key, next_keys = self.stream.take(ticket, next_tickets, first)
         self._latest = key
         number = _number_of(key)
         try:
             with fork_rng():
-                collated = self._wait_for(key, next_key)
+                # The first checks must not wait for many reads, nor fail by one that crashes its process.
+                collated = self._wait_for(key, next_keys if self._has_read else next_keys[:1])
                 if self._check_examples(number):
                     self._read_in_worker("a loader process lacks a setting, and gets other values")
-                    collated = self._wait_for(key, next_key)
+                    collated = self._wait_for(key, next_keys)
         except Exception as error:
             explain_missing_worker_info(error)
             raise
@@ -420,6 +428,8 @@ class Batches:
             MicroBatch(to_device(data, self._device, self._loader.pin_memory), count, share, epoch)
             for data, count, share, _, _ in collated
         ]
+        if not self._has_read and self._pool is not None:
+            self._prefetch(next_keys)
         self._has_read = True
         self._unreadable.clear()
         return batches
@@ -451,11 +461,11 @@ class Batches:
             "spec.training.loader.workers to 0",
         )
 
-    def _wait_for(self, key: _Key, next_key: _Key | None) -> list[Collated]:
+    def _wait_for(self, key: _Key, next_keys: Sequence[_Key]) -> list[Collated]:
         number = _number_of(key)
         while True:
             with nullcontext() if self.stream is None else self.stream.reading(number):
-                collated = self._collated(key, next_key)
+                collated = self._collated(key, next_keys)
             if collated is not None:
                 return collated
             self._progress()
@@ -570,10 +580,10 @@ class Batches:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _collated(self, key: _Key, next_key: _Key | None) -> list[Collated] | None:
+    def _collated(self, key: _Key, next_keys: Sequence[_Key]) -> list[Collated] | None:
         """Read and collate the mini-batch `key`, and return its micro-batches.
 
-        Loader processes, if there are any, prefetch `next_key`. The result is [] if a stream has ended. None
+        Loader processes, if there are any, prefetch `next_keys`. The result is [] if a stream has ended. None
         means that the call must be repeated: a stream has not been read up to the mini-batch yet, or the
         loader processes could not pickle their result.
         """
@@ -584,7 +594,7 @@ class Batches:
         if self._in_blocks is None:
             self._in_blocks = self._read_block(self._blocks_question(number))
         try:
-            return self._read_and_collate(key, next_key)
+            return self._read_and_collate(key, next_keys)
         except Exception as error:
             is_from_example = getattr(error, UNREADABLE_INDEX, None) is not None
             if not (self._may_need_whole and self._in_blocks) or is_from_example:
@@ -602,14 +612,13 @@ class Batches:
         assert self._length is not None
         return random.Random(number).sample(range(self._length), min(self._length, count))
 
-    def _read_and_collate(self, key: _Key, next_key: _Key | None) -> list[Collated] | None:
+    def _read_and_collate(self, key: _Key, next_keys: Sequence[_Key]) -> list[Collated] | None:
         number = _number_of(key)
         if not self._loader.workers:
             return self._collator(number, [self._read(task) for task in self._tasks(key)])
-        futures = self._pending.pop(key, None) or self._submit(key)
-        self._drop([other for other in self._pending if other != next_key])
-        if next_key is not None and next_key not in self._pending:
-            self._pending[next_key] = self._submit(next_key)
+        self._drop([other for other in self._pending if other != key and other not in next_keys])
+        futures = self._pending.pop(key, None) or self._submit(key, is_urgent=True)
+        self._prefetch(next_keys)
         if not self._loaders_collate and not self._pins:
             return self._collator(number, [future.result() for future in futures])
         try:
@@ -703,13 +712,41 @@ class Batches:
             for future in self._pending.pop(key):
                 future.cancel()
 
-    def _submit(self, key: _Key) -> list["Future[Any]"]:
+    def _prefetch(self, keys: Sequence[_Key]) -> None:
+        """Start to read those of the mini-batches `keys` that have not begun, as far as memory allows."""
+        # With fewer mini-batches than processes, some processes would have none.
+        is_urgent = len(keys) < self._loader.workers
+        for key in keys[: self._count_that_fit(keys)]:
+            if key not in self._pending:
+                self._pending[key] = self._submit(key, is_urgent=is_urgent)
+
+    def _count_that_fit(self, keys: Sequence[_Key]) -> int:
+        """Return how many of the mini-batches `keys` may be prefetched within the container's memory."""
+        free_bytes = free_memory_bytes() if len(keys) > 1 else None
+        if free_bytes is None or self._pool is None:
+            return len(keys)
+        batch_bytes = max(1, self._pool.task_bytes * self._tasks_per_batch)
+        count = max(1, free_bytes // (_MEMORY_PER_PREFETCHED * batch_bytes))
+        if count < len(keys) and not self._was_short_of_memory:
+            self._was_short_of_memory = True
+            _log.warning(
+                "spec.training.loader.workers = %d: only %d of %d mini-batches of %d MiB are prefetched, "
+                "because the container has %d MiB free; if the worker waits for data, raise its memory limit",
+                *(self._loader.workers, count, len(keys), batch_bytes >> 20, free_bytes >> 20),
+            )
+        return count
+
+    def _submit(self, key: _Key, *, is_urgent: bool) -> list["Future[Any]"]:
         if self._pool is None:
             self._pool = self._start_pool()
         number = _number_of(key)
         tasks = self._tasks(key)
+        self._tasks_per_batch = max(self._tasks_per_batch, len(tasks))
         whole = self._loaders_collate
-        futures = self._pool.submit_whole(number, tasks) if whole else list(map(self._pool.submit, tasks))
+        if whole:
+            futures = self._pool.submit_whole(number, tasks, is_urgent=is_urgent)
+        else:
+            futures = list(map(self._pool.submit, tasks))
         if not self._pins:
             return futures
         return [*futures, self._pinning.submit(self._pin, number, futures, whole)]
@@ -736,7 +773,9 @@ class Batches:
             parts = self._collator(number, [future.result() for future in futures])
         if parts is None:
             return None
-        return [part._replace(data=pinned(part.data, self._pin_for)) for part in parts]
+        # In place, as the future would otherwise keep the shared memory until the mini-batch's turn.
+        parts[:] = [part._replace(data=pinned(part.data, self._pin_for)) for part in parts]
+        return parts
 
     def _start_pool(self) -> LoaderPool:
         try:
@@ -760,13 +799,14 @@ class Batches:
         return LoaderPool(self._read, processes)
 
     def _collate_in_worker(self, why: str) -> None:
-        _log.warning(
-            "the collate function runs in the worker's main process, because it cannot be sent to loader "
-            "processes: %s",
-            why,
-        )
+        if self._collator.collate is not None:
+            _log.warning(
+                "the collate function runs in the worker's main process, because it cannot be sent to loader "
+                "processes: %s",
+                why,
+            )
         self._loaders_collate = False
-        self._pending = {}
+        self._drop(list(self._pending))
 
 
 def _number_of(key: _Key) -> int:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor
 from torch.utils.data import default_collate
+from torch.utils.data._utils.collate import default_collate_fn_map
 
 from backupsync.errors import ProgramError
 from backupsync_worker.data.example_copies import copy_example
@@ -91,6 +92,14 @@ class Collator:
             for part, is_real in self.local_rank.share_of(parts):
                 micro_batches.append((part, len(part) if is_real else 0, len(mini_batch)))
         return micro_batches
+
+
+def is_default_extended() -> bool:
+    """Whether the program has registered types with `default_collate`, which a loader process may lack."""
+    return any(
+        getattr(function, "__module__", None) != default_collate.__module__
+        for function in default_collate_fn_map.values()
+    )
 
 
 def split(examples: list[Any], parts: int) -> list[list[Any]]:

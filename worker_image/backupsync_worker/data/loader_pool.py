@@ -25,8 +25,9 @@ from setproctitle import setproctitle
 from backupsync.errors import ProgramError
 from backupsync.runtime.import_path import hide_main_module, hide_program_directories, prepend_import_path
 from backupsync.runtime.inherited_attributes import ASSIGNMENTS
+from backupsync_worker.data.loader_channel import Channel, Pickled
 from backupsync_worker.data.module_settings import ignored_settings, settings_for
-from backupsync_worker.data.pickling import Payload, SharedPickle, dumps, load_payload
+from backupsync_worker.data.pickling import Payload, SharedPickle, load_payload
 from backupsync_worker.data.readers import UNREADABLE_INDEX
 from backupsync_worker.data.worker_info import explain_missing_worker_info
 from backupsync_worker.runtime.debugging import LOADER_PROCESS_NAME, BreakpointInLoader, quitting_pdb_raises
@@ -48,11 +49,6 @@ _UNPICKLABLE: Final = (pickle.PicklingError, TypeError, AttributeError, RuntimeE
 _MAX_CHECKED_COPY_BYTES: Final = 64 << 20
 """The largest pickle of a dataset, without its arrays, that the worker loads as a copy for its checks. A
 larger one takes seconds to load, and several times its size in memory."""
-_SUCCEEDED: Final = b"+"
-"""The status that a data loading process sends to the worker before a task's pickled result."""
-_FAILED: Final = b"-"
-"""The status that a data loading process sends to the worker before a task's pickled exception and
-traceback."""
 
 
 class LoaderDied(RuntimeError):  # noqa: N818 -- what happened
@@ -79,7 +75,14 @@ class _Finish(NamedTuple):
     """Asks a loader process to collate one mini-batch from the pickled examples that others have read."""
 
     ticket: Any
-    parts: list[bytes]
+    parts: list[Pickled]
+
+
+class _Failure(NamedTuple):
+    """The exception that a task has raised in a loader process."""
+
+    error: BaseException
+    trace: str
 
 
 class LoaderPool:
@@ -96,45 +99,44 @@ class LoaderPool:
         with hide_program_directories():
             forkserver.ensure_running()
         with hide_main_module():
-            self._children = [LoaderProcess(context, self._shared_pickle.payload) for _ in range(processes)]
+            self._children = [LoaderProcess(context) for _ in range(processes)]
         self._idle: SimpleQueue[LoaderProcess] = SimpleQueue()
         for child in self._children:
             self._idle.put(child)
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="backupsync-loader")
-        self._combining = ThreadPoolExecutor(4, thread_name_prefix="backupsync-joining")
+        self.task_bytes = 0
+        """The largest result of a task so far, from which the memory of a mini-batch is estimated."""
 
     def submit(self, task: Any) -> "Future[Any]":
         """Start to read the examples for `task` in the next idle loader process, and return their future."""
-        return self._threads.submit(lambda: _value(self._run(_Read([task]))))
+        return self._threads.submit(lambda: self._run(_Read([task])).load())
 
-    def submit_whole(self, ticket: Any, tasks: Sequence[Any]) -> "list[Future[Any]]":
+    def submit_whole(self, ticket: Any, tasks: Sequence[Any], *, is_urgent: bool) -> "list[Future[Any]]":
         """Start to read a whole mini-batch in the loader processes, and to collate it there too.
 
-        `ticket` is the mini-batch's index, and each of `tasks` reads some of its examples. Returns the
-        futures of all that work. The last one has the collated result.
+        Each of `tasks` reads some of its examples. They are divided among the processes if the mini-batch
+        `is_urgent`, which takes more copies. Returns the futures of all that work. The last one has the
+        collated result.
         """
-        if len(tasks) == 1 or len(self._children) == 1:
-            return [self._threads.submit(lambda: _value(self._run(_Read(tasks, ticket, finishes=True))))]
+        if not is_urgent or len(tasks) == 1 or len(self._children) == 1:
+            return [self._threads.submit(lambda: self._run(_Read(tasks, ticket, finishes=True)).load())]
         reading = [self._threads.submit(self._run, _Read([task])) for task in tasks]
 
-        def join() -> Any:
+        def finish() -> Any:  # the threads take their work in order, so all of `reading` has begun
             parts = [future.result() for future in reading]
-            return _value(self._threads.submit(self._run, _Finish(ticket, parts)).result())
+            return self._run(_Finish(ticket, parts)).load()
 
-        return [*reading, self._combining.submit(join)]
+        return [*reading, self._threads.submit(finish)]
 
     def renew(self, fetch: Fetch, finish: Finish | None = None) -> bool:
-        """Send the loader processes new functions to read (`fetch`) and to collate (`finish`) examples.
+        """Give the loader processes new functions to read (`fetch`) and to collate (`finish`) examples.
 
-        Returns False, and sends nothing, if they pickle to the same bytes as the current ones. Otherwise it
-        waits for running reads. Raises ProgramError if the functions cannot be pickled.
+        Each gets them with its next task. Returns False if they pickle to the same bytes as the current ones.
+        Raises ProgramError if they cannot be pickled.
         """
         shared_pickle = _pack(fetch, finish, self._shared_pickle)
         if shared_pickle.payload == self._shared_pickle.payload:
             return False
-        for child in [self._idle.get() for _ in self._children]:
-            child.payload = shared_pickle.payload
-            self._idle.put(child)
         self._shared_pickle = shared_pickle
         return True
 
@@ -157,55 +159,58 @@ class LoaderPool:
         for child in self._children:
             child.stop()
         self._threads.shutdown(wait=True, cancel_futures=True)
-        self._combining.shutdown(wait=True, cancel_futures=True)
         for child in self._children:
             child.join()
 
-    def _run(self, task: _Read | _Finish) -> bytes:
+    def _run(self, task: _Read | _Finish) -> Pickled:
         child = self._idle.get()
         try:
-            return child.ask(task)
+            answer = child.ask(task, self._shared_pickle)
         finally:
             self._idle.put(child)
+        if isinstance(task, _Read):
+            self.task_bytes = max(self.task_bytes, answer.size_bytes // max(1, len(task.tasks)))
+        return answer
 
 
 class LoaderProcess:
     """A child process that loads data, like a DataLoader's worker, and the parent's end of its pipe."""
 
-    def __init__(self, context: multiprocessing.context.ForkServerContext, payload: Payload) -> None:
-        self._pipe, child_end = context.Pipe()
+    def __init__(self, context: multiprocessing.context.ForkServerContext) -> None:
+        own_end, child_end = context.Pipe()
+        self._channel = Channel(own_end)
         self._process = context.Process(
             target=_serve, args=(child_end,), daemon=True, name=LOADER_PROCESS_NAME
         )
         self._process.start()
         child_end.close()
-        self.payload: Payload | None = payload
-        """The pickled dataset that is sent to the process before its next task; None if there is nothing new
-        to send."""
+        self._functions: SharedPickle | None = None
+        """What the process was last sent. It owns shared memory that the process may have yet to map."""
 
-    def ask(self, task: _Read | _Finish) -> bytes:
-        """Send a task to the loader process, wait, and return its pickled answer.
+    def ask(self, task: _Read | _Finish, functions: SharedPickle) -> Pickled:
+        """Have the loader process carry out a task with these read and collate functions; return its answer.
 
         Raises what the task raised there, or LoaderDied if the process has exited.
         """
         try:
-            if self.payload is not None:
-                self._pipe.send_bytes(dumps(self.payload))
-                self.payload = None
-            self._pipe.send_bytes(dumps(task))
-            status = self._pipe.recv_bytes()
-            answer = self._pipe.recv_bytes()
+            if functions is not self._functions:
+                self._channel.send(Pickled.of(functions.payload))
+                self._functions = functions
+            self._channel.send(Pickled.of(task))
+            failure: _Failure | None = self._channel.receive().load()
+            if failure is None:
+                return self._channel.receive()
         except (EOFError, OSError) as pipe_error:
             self._process.join(timeout=5)
+            exit_code = self._process.exitcode
+            self.stop()  # if it lives, the rest of its answer must not be taken for the next one
+            self._channel.close()
             raise LoaderDied(
-                f"data loader process {self._process.pid} exited with code {self._process.exitcode} while "
+                f"data loader process {self._process.pid} exited with code {exit_code} while "
                 "reading the dataset; if it ran out of memory, lower spec.training.loader.workers"
             ) from pipe_error
-        if status == _SUCCEEDED:
-            return answer
-        error, trace = pickle.loads(answer)  # noqa: S301 -- our own child
-        error.add_note(f"the error was raised in a loader process:\n{trace}")
-        raise error
+        failure.error.add_note(f"the error was raised in a loader process:\n{failure.trace}")
+        raise failure.error
 
     def stop(self) -> None:
         """Send SIGTERM to the loader process if it is alive, without waiting for it to exit."""
@@ -219,7 +224,7 @@ class LoaderProcess:
             self._process.kill()
             self._process.join()
         self._process.close()
-        self._pipe.close()
+        self._channel.close()
 
 
 def _serve(pipe: Connection) -> None:
@@ -234,11 +239,12 @@ def _serve(pipe: Connection) -> None:
     setproctitle("backupsync loader")
     torch.set_num_threads(1)
     threading.Thread(target=_exit_with_parent, name="watch-worker", daemon=True).start()
+    channel = Channel(pipe)
     try:
         payload: Payload | None = None
         functions: tuple[Fetch, Finish | None] | None = None
         while True:
-            task = pickle.loads(pipe.recv_bytes())  # noqa: S301 -- our own parent
+            task = channel.receive().load()
             if isinstance(task, Payload):
                 functions = None
                 payload = task
@@ -250,35 +256,30 @@ def _serve(pipe: Connection) -> None:
                     payload = None
                 fetch, finish = functions
                 with quitting_pdb_raises():
-                    answer = _answer(fetch, finish, task)
-                status = _SUCCEEDED
+                    replies = [Pickled.of(None), _answer(fetch, finish, task)]
             except (Exception, BreakpointInLoader) as error:  # forward any error of the dataset to the parent
                 explain_missing_worker_info(error)
-                answer = dumps((_portable(error), traceback.format_exc()))
-                status = _FAILED
-            pipe.send_bytes(status)
-            pipe.send_bytes(answer)
+                replies = [Pickled.of(_Failure(_portable(error), traceback.format_exc()))]
+            del task  # an idle process keeps no examples
+            while replies:
+                channel.send(replies.pop(0))
     except (EOFError, OSError):
         return
 
 
-def _answer(fetch: Fetch, finish: Finish | None, task: _Read | _Finish) -> bytes:
+def _answer(fetch: Fetch, finish: Finish | None, task: _Read | _Finish) -> Pickled:
     if isinstance(task, _Finish):
-        parts = [pickle.loads(part) for part in task.parts]  # noqa: S301 -- of our own kind
+        parts = [part.load() for part in task.parts]
     else:
         parts = [fetch(read_task) for read_task in task.tasks]
         if not task.finishes:
-            return dumps(parts[0])
+            return Pickled.of(parts[0])
     assert finish is not None
     result = finish(task.ticket, parts)
     try:
-        return dumps(result)
+        return Pickled.of(result)
     except _UNPICKLABLE as error:
         raise UnpicklableResult(str(error)) from error
-
-
-def _value(answer: bytes) -> Any:
-    return pickle.loads(answer)  # noqa: S301 -- our own child
 
 
 def _exit_with_parent() -> None:

@@ -178,13 +178,6 @@ def _mapped(region: Region) -> memoryview:
         os.close(descriptor)
 
 
-def dumps(value: Any) -> bytes:
-    """Pickle a message to or from a loader process, such as a task or a batch, without shared memory."""
-    stream = io.BytesIO()
-    TensorPickler(stream, protocol=5).dump(value)
-    return stream.getvalue()
-
-
 class TensorPickler(pickle.Pickler):
     """A pickler that stores plain CPU tensors as raw buffers, which can be passed out of band."""
 

@@ -1,6 +1,6 @@
 """The worker's side of a sharded stream: which mini-batch a ticket reads, and what the job is told."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from typing import Any, Final
@@ -206,12 +206,11 @@ class ShardedStream:
             self._link.notice(*_NO_SAVED_STATE)
 
     def take(
-        self, ticket: int, next_ticket: int | None, first: int | None
-    ) -> tuple[DataShardBatch, DataShardBatch | None]:
-        """Return the data shard and position that the job's mini-batch with index `ticket` is read from.
+        self, ticket: int, next_tickets: Sequence[int], first: int | None
+    ) -> tuple[DataShardBatch, list[DataShardBatch]]:
+        """Return the data shard and position that `ticket` is read from, and those to prefetch.
 
-        The second result is the same for the mini-batch to prefetch, or None. `next_ticket` is the index of
-        the next mini-batch that the worker is already assigned, if any. If one gradient covers several
+        `next_tickets` are those that the worker is already assigned. If one gradient covers several
         mini-batches and this is a later one, `first` is the index of the first.
         """
         reads = self._reads
@@ -220,13 +219,14 @@ class ShardedStream:
             number, following_number = self._position.take(
                 ticket if first is None else first, continues=first is not None
             )
-            return DataShardBatch(self._own, number), DataShardBatch(self._own, following_number)
-        batch = reads.batches[ticket]
-        self._current = self._shard_for(batch)
-        following = reads.following if next_ticket is None else reads.batches.get(next_ticket)
-        if following is not None:
-            following = following._replace(shard=self._shard_for(following))
-        return batch._replace(shard=self._current), following
+            return DataShardBatch(self._own, number), [DataShardBatch(self._own, following_number)]
+        assigned = [reads.batches[other] for other in next_tickets if other in reads.batches]
+        current, *following = (
+            batch._replace(shard=self._shard_for(batch))
+            for batch in (reads.batches[ticket], *assigned, *reads.following)
+        )
+        self._current = current.shard
+        return current, following
 
     def lost(self, tickets: Iterable[int]) -> None:
         """Queue the mini-batches with these indices to be read again, as their gradients were not applied.

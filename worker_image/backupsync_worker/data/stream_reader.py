@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
+from backupsync.spec.training import PREFETCH_FACTOR
 from backupsync.wire.messages import StartExtent
 from backupsync.wire.stream_start import DIGEST_BYTES, is_other_start
 from backupsync_worker.data.hugging_face import epoch_changes_examples
@@ -37,9 +38,9 @@ worker can report progress and ask again."""
 _KEPT_SNAPSHOTS: Final = 8
 """How many of its own snapshots of the stream's state a reader keeps. With them it can go back to a
 mini-batch that is requested after the cache has evicted it."""
-_AWAITED_BATCHES: Final = 2
+_AWAITED_BATCHES: Final = 1 + PREFETCH_FACTOR
 """How many requested mini-batches that it has not reached yet a reader remembers: the one that the worker
-waits for, and the one that it prefetches."""
+waits for, and those that it prefetches."""
 
 
 class Exchange(NamedTuple):

@@ -163,9 +163,9 @@ class GradientTask:
         return self._tickets[self._finished_batches]
 
     @property
-    def next_ticket(self) -> int | None:
-        """The ticket (mini-batch index) that this worker will probably read next, to prefetch; or None."""
-        return self.assign.next_ticket if self._is_last_batch else self._tickets[self._finished_batches + 1]
+    def next_tickets(self) -> tuple[int, ...]:
+        """The tickets that this worker will probably read next, to prefetch."""
+        return (*self._tickets[self._finished_batches + 1 :], *self.assign.next_tickets)
 
     @property
     def is_first_batch(self) -> bool:

@@ -330,7 +330,7 @@ class WorkerLoop:
         self._batches.set_ranges(task.assign.ranges or {})
         first = None if task.is_first_batch else task.assign.ticket
         with task.watch.measure("data"), shared_loader_seed():
-            task.batches = self._batches.get(task.ticket, task.next_ticket, first)
+            task.batches = self._batches.get(task.ticket, task.next_tickets, first)
         task.source = self._batches
         task.announce_start()
         self._member.enter("compute")

@@ -172,20 +172,22 @@ class TicketAllocator:
         self.next += 1
         return self.next - 1
 
-    def reserve(self, rank: int, others: int = 0) -> int | None:
-        """Hand out a mini-batch index in advance, so that `rank` can prefetch it.
+    def reserve(self, rank: int, others: Iterable[int]) -> list[int]:
+        """Hand out a ticket in advance for each of `others`, so that `rank` can prefetch them.
 
-        Return None at the end of the data. The next `others` mini-batches are left for other workers, so that
-        mini-batches are applied in order.
+        Return fewer at the end of the data. Each of `others` says how many earlier tickets are left for other
+        workers, so that mini-batches are applied in order.
         """
-        if self.scarce:
-            return None
+        reserved: list[int] = []
         left_for_others: list[int] = []
-        while len(left_for_others) < others and self.available:
-            ticket = self.take(rank)
-            assert ticket is not None
-            left_for_others.append(ticket)
-        reserved = self.take(rank) if self.available else None
+        for count in () if self.scarce else others:
+            while self.available:
+                ticket = self.take(rank)
+                assert ticket is not None
+                if len(left_for_others) >= count:
+                    reserved.append(ticket)
+                    break
+                left_for_others.append(ticket)
         for ticket in left_for_others:
             self.give_back(ticket)
         return reserved

@@ -60,7 +60,7 @@ def test_every_ticket_of_the_epochs_is_assigned():
 
 def test_a_reserved_ticket_goes_to_a_worker_that_has_none():
     job = epochs(3, tickets=6)
-    assert job.assignments[MemberId(2, 1)].next_ticket == 5
+    assert job.assignments[MemberId(2, 1)].next_tickets == (5,)
     job.push(0, 1, 2)
     job.push(0, 1, 2)
     assert notes(job) == [(3, None), (3, None)]

@@ -1,4 +1,4 @@
-"""Tickets increase strictly, are reserved one ahead, and are requeued when unfinished."""
+"""Tickets increase strictly, are reserved ahead, and are requeued when unfinished."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def tickets_of(job):
 def test_each_worker_knows_its_next_ticket_for_prefetching():
     job = Job(workers=2).start()
     first, second = (job.assignments[MemberId(r, 1)] for r in (0, 1))
-    assert (first.ticket, first.next_ticket, second.ticket, second.next_ticket) == (0, 2, 1, 3)
+    assert (first.ticket, *first.next_tickets, second.ticket, *second.next_tickets) == (0, 2, 1, 3)
     job.push(0, 1)
     assert [job.assignments[MemberId(r, 1)].ticket for r in (0, 1)] == [2, 3], (
         "the data is applied in its order"
@@ -123,7 +123,7 @@ def test_with_requeue_the_batch_of_a_late_worker_is_not_waited_for():
     job = Job(workers=1, backups=1, aggregation={"droppedBatches": "Requeue"}).start()
     ticket = job.assignments[MemberId(1, 1)].ticket
     job.push(0)
-    assert job.assignments[MemberId(0, 1)].next_ticket == ticket
+    assert job.assignments[MemberId(0, 1)].next_tickets == (ticket,)
     job.push(0, 0)
     job.abandon(1)
     job.push(0, 0)
@@ -229,7 +229,7 @@ def test_there_is_no_ticket_beyond_the_limit():
     tickets.end_at(2)
     assert (tickets.take(0), tickets.take(0), tickets.available) == (1, None, False)
     tickets.give_back(0)
-    assert tickets.reserve(0) is None, "scarce tickets should not be reserved"
+    assert not tickets.reserve(0, [0]), "scarce tickets should not be reserved"
     assert tickets.take(0) == 0
 
 

@@ -35,15 +35,13 @@ class ShardProgress:
         """Whether all of the data shard's mini-batches are finished, in all epochs."""
         return self.end is not None and self.position >= self.end
 
-    def next_number(self) -> int | None:
-        """Return the number of the data shard's first mini-batch that was never handed out.
-
-        Return None if the data shard has no more.
-        """
+    def new_numbers(self) -> Iterator[int]:
+        """Yield the numbers of the data shard's mini-batches that were never handed out, in order."""
         number = self.position
-        while number in self.finished or number in self.tickets:
+        while self.end is None or number < self.end:
+            if number not in self.finished and number not in self.tickets:
+                yield number
             number += 1
-        return number if self.end is None or number < self.end else None
 
     def finish(self, number: int) -> None:
         """Mark the data shard's mini-batch `number` as trained on or left out, and advance `position`."""
@@ -94,7 +92,7 @@ class ShardPositions:
         """
         shard = self.shards[index]
         again = (number for number, ticket in shard.tickets.items() if ticket in requeued)
-        return min(again, default=shard.next_number())
+        return min(again, default=next(shard.new_numbers(), None))
 
     def bind(self, ticket: int, index: int, number: int) -> DataShardBatch:
         """Make the job-wide index `ticket` stand for mini-batch `number` of data shard `index`.

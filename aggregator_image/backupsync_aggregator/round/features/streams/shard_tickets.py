@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from itertools import islice
 
 from backupsync.trace import HANDOVER_EVENT
 from backupsync.wire.messages import DataShard, DataShardBatch, DataShardReads
@@ -106,7 +107,7 @@ def describe_reads(state: State, worker: WorkerState, assignment: Assignment) ->
             states[ticket] = saved.data
     return DataShardReads(
         batches=batches,
-        following=_following(positions, own),
+        following=_following(positions, own, state.read_ahead),
         held=held,
         states=states,
         trial=None if states else _trial_state(shards, batches[assignment.ticket]),
@@ -114,12 +115,16 @@ def describe_reads(state: State, worker: WorkerState, assignment: Assignment) ->
     )
 
 
-def _following(positions: ShardPositions, indices: list[int]) -> DataShardBatch | None:
-    """Predict which mini-batch of these data shards is handed out next; None if they have no new one."""
-    for index in sorted(indices, key=lambda index: _handed_out(positions, index)):
-        if (number := positions.shards[index].next_number()) is not None:
-            return DataShardBatch(DataShard(index, positions.total), number)
-    return None
+def _following(positions: ShardPositions, indices: list[int], count: int) -> tuple[DataShardBatch, ...]:
+    """Predict the next `count` new mini-batches that are handed out of these data shards."""
+    choices = sorted(
+        (_handed_out(positions, index) + earlier, index, number)
+        for index in indices
+        for earlier, number in enumerate(islice(positions.shards[index].new_numbers(), count))
+    )
+    return tuple(
+        DataShardBatch(DataShard(index, positions.total), number) for _, index, number in choices[:count]
+    )
 
 
 def _trial_state(shards: DataShardsState, batch: DataShardBatch) -> bytes | None:

@@ -92,6 +92,21 @@ def test_a_lasting_change_is_followed_within_20_iterations(slow, factor, size):
     assert job.seconds_per_batch(30) == pytest.approx(8 / (8 - slow + slow / factor), rel=0.02)
 
 
+@pytest.mark.parametrize("backups", [0, 1])
+@pytest.mark.parametrize(("fixed", "size"), [(0, 16), (1, BATCH)])
+def test_the_sizes_settle_and_each_example_is_trained_once_with_loader_processes(backups, fixed, size):
+    training = {"epochs": 1, "loader": {"workers": 4}}
+    job = Balanced(lambda rank, at: 2 if rank == 0 and at >= 10 else 1, 3, backups, 12_000, training)
+    job.dataset_length = 12_000
+    job.train(fixed=fixed)
+    assert sorted(index for part in job.applied for index in job.data.indices(part.ticket)) == [
+        *range(12_000)
+    ]
+    settled = [own for own in job.emitted.all(AssignTicket) if 60 <= own.iteration < 80]
+    assert {len(own.next_tickets) for own in settled} == {8}
+    assert {len(job.data.indices(own.ticket)) for own in settled if own.member.rank == 0} == {size}
+
+
 @pytest.mark.parametrize("adaptive", [False, True])
 def test_backups_without_adaptive_wait_cause_a_warning(adaptive):
     job = Balanced(

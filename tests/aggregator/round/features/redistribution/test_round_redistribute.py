@@ -180,7 +180,7 @@ def test_a_worker_with_a_gradient_for_each_batch_is_told_its_next_one():
     finish_iteration(job)
     hints = []
     for _ in range(2):
-        hints.append(job.assignments[member(1)].next_ticket)
+        hints += job.assignments[member(1)].next_tickets
         push(job, 0, 1)
         assert job.assignments[member(1)].ticket == hints[-1]
     assert hints == [7, 10]
@@ -252,7 +252,7 @@ def test_a_worker_is_told_its_first_batch_of_the_next_iteration():
     finish_iteration(job)
     for rank, hint in hints.items():
         own = job.assignments[member(rank)]
-        assert (hint.next_ticket, hint.ranges[hint.next_ticket]) == (own.ticket, own.ranges[own.ticket])
+        assert (hint.next_tickets, hint.ranges[own.ticket]) == ((own.ticket,), own.ranges[own.ticket])
 
 
 def test_small_requeued_tickets_are_not_held_back():
@@ -655,7 +655,7 @@ def test_without_backups_no_loss_changes_the_examples_of_an_update(
     finish_iteration(job)
     for number, update in enumerate(trained(job)):
         own = (
-            AssignTicket(member(0), 0, ticket, None, False, False)
+            AssignTicket(member(0), 0, ticket, (), False, False)
             for ticket in range(number * workers, (number + 1) * workers)
         )
         assert update == [position for assigned in own for position in examples_of(job, assigned)]

@@ -90,7 +90,7 @@ def test_each_worker_reads_its_own_data_shard_in_order_and_repeats_a_late_mini_b
     job.push(0, 1)
     job.push(2)
     assert [reads(job, rank) for rank in range(3)] == [[(0, 1)], [(1, 1)], [(2, 0)]]
-    assert job.assignments[member(0)].data_shards.following == (DataShard(0, 3), 2)
+    assert job.assignments[member(0)].data_shards.following == ((DataShard(0, 3), 2),)
 
 
 def test_a_lost_workers_data_shard_waits_for_the_replacement_and_then_goes_to_a_live_worker():
