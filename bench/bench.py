@@ -30,6 +30,7 @@ from figures import (
     grouped_fine_tuning,
     grouped_lengths,
     iteration_time,
+    loader_processes,
     local_steps,
     lost_machines,
     many_shards,
@@ -74,6 +75,7 @@ class Benchmark(NamedTuple):
 
 BENCHMARKS: Final = {
     "startup": Benchmark(startup_time.measure, 1.5),
+    "loaders": Benchmark(loader_processes.measure, 1.5, always=False),
     "memory": Benchmark(peak_memory.measure, 6),
     "traffic": Benchmark(aggregator_throughput.measure, 4.5),
     "tail": Benchmark(straggler_speedup.measure, 5.5),
