@@ -65,6 +65,11 @@ def test_large_tensors_and_arrays_arrive_in_shared_memory():
     assert is_shared(array.ctypes.data)
 
 
+def test_a_received_message_can_be_sent_on_without_being_loaded():
+    images = torch.rand(8, 3, 64, 64)
+    assert torch.equal(through_channel(Pickled.of(images)).load(), images)
+
+
 @pytest.mark.parametrize(("module", "name"), [(loader_channel, "create_memory_file"), (socket, "send_fds")])
 def test_they_are_copied_if_the_system_refuses_shared_memory(monkeypatch, module, name):
     def refuse(*_):

@@ -127,7 +127,7 @@ class Images(Augmented):
         return 400
 
     def __getitem__(self, index):
-        return torch.full((3, 64, 64), float(index)), index
+        return torch.full((3, 160, 160), float(index)), index
 
 
 class OneCrashes(Images):
@@ -297,7 +297,7 @@ def test_each_process_collates_another_mini_batch_at_the_same_time(data, reading
 def test_as_many_mini_batches_are_read_ahead_as_the_memory_allows(
     data, reading, monkeypatch, caplog, free_batches, expected
 ):
-    batch_bytes = 3 * 8 * (3 * 64 * 64 * 4)  # three blocks of eight images
+    batch_bytes = 3 * 8 * (3 * 160 * 160 * 4)  # three blocks of eight images
     free_bytes = free_batches and free_batches * batch_bytes
     monkeypatch.setattr("backupsync_worker.data.batches.free_memory_bytes", lambda: free_bytes)
     batches = reading(data.Images(), 2)

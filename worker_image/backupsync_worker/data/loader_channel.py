@@ -50,7 +50,8 @@ class Pickled(NamedTuple):
 
     def load(self) -> Any:
         """Return the value, whose tensors and arrays use the memory of `buffers`."""
-        buffers = [buffer.raw() for buffer in self.buffers]
+        # If this object has itself been pickled, its buffers have become memoryviews.
+        buffers = [pickle.PickleBuffer(buffer).raw() for buffer in self.buffers]
         return pickle.loads(self.data, buffers=buffers)  # noqa: S301 -- of our own parent or child
 
 
