@@ -84,7 +84,7 @@ BENCHMARKS: Final = {
     "shortest": Benchmark(pattern_times.measure_shortest, 3, root=True),
     "lengths": Benchmark(grouped_lengths.measure, 11, always=False, root=True),
     "lengths-loss": Benchmark(grouped_fine_tuning.measure, 15, always=False),
-    "true-size": Benchmark(true_size.measure, 10, root=True, cgroups=True),
+    "true-size": Benchmark(true_size.measure, 35, always=False, root=True, cgroups=True),
     "short-backward": Benchmark(short_backward.measure, 4),
     "checkpoint-time": Benchmark(checkpoint_time.measure, 12, root=True, cgroups=True),
     "shards": Benchmark(shard_links.measure, 25, root=True),

@@ -25,9 +25,9 @@ from programs.paced_model import Paced
 
 from backupsync.launch_config import AggregatorLaunch
 from backupsync_client.simulate.cluster.spot_scenarios import SPOT_BY_NAME
+from figures.link_model import GIGABITS
 from figures.pattern_times import TRIALS
 from figures.shard_links import MTU
-from figures.true_size import GIGABITS
 
 MACHINES: Final = 3
 PARAMETERS: Final = 124_000_000

@@ -208,13 +208,6 @@ def _history(variant: Variant, directory: Path, machines: int) -> History:
     return ddp_history(logs) if variant.ddp else server_history(logs, trace)
 
 
-def begin_training(side: Side, variant: Variant, directory: Path, machines: int) -> Callable[[], History]:
-    """Let a side that runs alone train once it is ready. Returns a function that reads its history."""
-    side.wait(machines, partial(_ready, directory, machines))
-    (directory / START).touch()
-    return partial(_history, variant, directory, machines)
-
-
 class Training(NamedTuple):
     """A side that is training."""
 

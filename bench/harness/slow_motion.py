@@ -4,17 +4,29 @@ Requires root, and the CPU controller of cgroup v1.
 """
 
 import os
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Final, NamedTuple
 
 CPU_CONTROLLER: Final = Path("/sys/fs/cgroup/cpu")
 QUOTA_MICROSECONDS: Final = 1000
 """The smallest quota that the kernel accepts, and so the smoothest slowdown."""
-SHARES: Final = 20_000
-"""Twenty times the default, so that other work on the host hardly delays the measured threads."""
+SHARES: Final = 2**18
+"""The largest weight, so that other work on the host hardly delays the measured threads."""
 MAIN: Final = "main"
+TIMERS: Final = {
+    "backupsync.zmq_client": "SLICE",
+    "backupsync_aggregator.event_loop": "_TICK_SECONDS",
+    "backupsync_aggregator.handlers.shard_supervisor": "_PLACEMENT_SECONDS",
+    "backupsync_aggregator.status": "_INTERVAL_SECONDS",
+    "backupsync_worker.connection.shard_connections": "_POLL_SECONDS",
+    "backupsync_worker.telemetry.script_threads": "INTERVAL_SECONDS",
+    "backupsync_worker.telemetry.step_timing": "_RESCAN_SECONDS",
+}
+"""The intervals of a job's periodic work, by module."""
 
 
 class Thread(NamedTuple):
@@ -53,6 +65,15 @@ class ThreadLimits:
             (group / "cpu.cfs_quota_us").write_text(str(QUOTA_MICROSECONDS))
         with suppress(ProcessLookupError):
             (group / "tasks").write_text(str(thread.id))
+
+
+def call_with_slow_timers(factor: int, function: Callable[..., int | None], *arguments: object) -> int | None:
+    """Run a process of a job, whose periodic work would otherwise count `factor` times."""
+    for module_name, name in TIMERS.items():
+        module = import_module(module_name)
+        setattr(module, name, factor * getattr(module, name))
+    sys.setswitchinterval(factor * sys.getswitchinterval())
+    return function(*arguments)
 
 
 def available() -> bool:

@@ -1,6 +1,7 @@
 """The benchmarks of the template at real size: their jobs, their figures, and the limits of threads."""
 
 import subprocess
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -15,33 +16,57 @@ def true_size(bench):
     return bench("figures.true_size")
 
 
-def test_times_are_per_trained_example_and_scaled_back(bench, true_size):
-    batch = bench("programs.pattern_script").Batch
-    iterations = range(true_size.WARM_UP_ITERATIONS + true_size.TRIAL_ITERATIONS)
-
-    def history(iteration_seconds, trained):
-        batches = [batch(number, 1.0, machine < trained) for number in iterations for machine in range(3)]
-        return true_size.History([iteration_seconds * number for number in iterations], batches)
-
-    rows = true_size.size_rows(true_size.ROWS["3x124M"], history(6.0, 2), history(7.5, 3), trials=1)
-    assert [row.median for row in rows[:3]] == pytest.approx([1.2, 900, 750])
+def medians(rows):
+    return {row.name: row.median for row in rows}
 
 
-@pytest.mark.parametrize(("name", "layers_in_last_bucket"), [("3x124M", 1), ("3x26M", 5), ("8x26M", 5)])
-def test_an_ideal_all_reduce_adds_only_its_last_bucket(true_size, name, layers_in_last_bucket):
-    size = true_size.ROWS[name]
-    steps = true_size.link_limited_seconds(size) / size.step_seconds
-    assert steps == pytest.approx(1 + 0.4 * layers_in_last_bucket / 16, abs=0.001)
+def test_times_are_per_trained_example_and_scaled_back(true_size):
+    case = true_size.ROWS["resnet-slow"]._replace(slowdown=10)
+    ours = [true_size.Update(seconds, 7) for seconds in (1.4, 1.4, 1.4, 2.1, 2.1, 2.1)]
+    updates = {true_size.TEMPLATE: ours, true_size.GLOO: [true_size.Update(4.0, 8)] * 4}
+    ratio, template, gloo, link_limited, *_ = true_size.case_rows(case, updates)
+    assert (template.median, template.low, template.high, gloo.median) == pytest.approx((200, 160, 240, 400))
+    assert link_limited.median == pytest.approx(2.36 * 143, rel=0.02)
+    assert ratio.median == pytest.approx(200 / link_limited.median)
 
 
-def test_the_job_is_the_template_with_the_threads_of_a_pod(bench, true_size, tmp_path):
-    sides = bench("harness.pattern_sides")
-    job = true_size.manifest(sides.template_side(sides.TEMPLATE_FILE, 3), true_size.ROWS["3x124M"], tmp_path)
+@pytest.mark.parametrize(("name", "dropped"), [("gpt-equal", 0), ("gpt-slow", 1)])
+def test_a_job_that_only_its_links_limit_is_predicted_to_stay_so(true_size, name, dropped):
+    case = true_size.ROWS[name]
+    seconds = true_size.link_model.template_seconds(true_size.real_shapes.MODELS["GPT-2"], 0.25, 4)
+    updates = [true_size.Update(case.slowdown * seconds, 4 - dropped)] * 3
+    rows = medians(true_size.case_rows(case, {true_size.TEMPLATE: updates}))
+    title = f"{case._replace(machines=8).title}, predicted from 4: the template"
+    assert rows[title] == pytest.approx(rows[f"{title} if only the link limited it"])
+
+
+def test_the_links_times_are_those_of_a_calculation_by_hand(bench):
+    """Half of a layer's float32 values take a second on the link. The product takes the whole step."""
+    link_model = bench("figures.link_model")
+    layer = bench("programs.real_shapes").Layer
+    shapes = [(int(25e9 / 8 / 2),)]
+    layers = [layer("embedding", shapes), layer("product", shapes, 1)]
+    assert link_model.ddp_seconds(layers, 3.0, machines=2) == pytest.approx(3 + 2 + 2)
+    assert link_model.ddp_seconds(layers, 3.0, machines=2, value_bytes=2) == pytest.approx(3 + 1 + 1)
+    gradients, mean, parameters = 0.5 + 1, 2, 2
+    expected = 3 + gradients + mean + parameters
+    assert link_model.template_seconds(layers, 3.0, machines=2) == pytest.approx(expected)
+
+
+def test_the_job_is_the_template_with_the_threads_of_a_pod(bench, true_size):
+    job = true_size.manifest(true_size.ROWS["gpt-slow"])
     spec = BackupSyncJob.model_validate(job).spec
-    assert (spec.aggregation.workers, spec.aggregation.backup_workers, spec.has_mirrors) == (2, 1, True)
-    assert spec.training.optimizer.name == "AdamW"
+    assert (spec.aggregation.workers, spec.aggregation.backup_workers, spec.has_mirrors) == (3, 1, True)
+    assert spec.aggregation.adaptive_wait
+    assert spec.aggregation.overlap_forward
+    assert (spec.training.optimizer.name, spec.training.autocast) == ("AdamW", "bfloat16")
     launches = [launch for _, launch in bench("harness.network_namespaces").place_job(job)]
-    assert [launch.threads for launch in launches if isinstance(launch, ShardLaunch)] == [4, 4, 4]
+    assert [launch.threads for launch in launches if isinstance(launch, ShardLaunch)] == [4] * 4
+
+
+def test_the_timers_that_are_slowed_exist(bench):
+    for module, name in bench("harness.slow_motion").TIMERS.items():
+        assert isinstance(getattr(import_module(module), name), float)
 
 
 @pytest.mark.integration
