@@ -22,22 +22,14 @@ def before_offers(state: State) -> None:
 
 
 def allow_start(state: State, worker: WorkerState) -> bool:
-    """Whether an idle worker may start a mini-batch now, as far as the optional features are concerned.
-
-    It may not if the update is about to complete, or waits for the reader of a data shard instead.
-    """
+    """Whether the features let an idle worker start a mini-batch now."""
     return not adaptive_wait.is_too_late_to_start(state) and data_shards.leaves_room(state, worker)
 
 
 def on_commit(
     state: State, worker: WorkerState, assignment: Assignment, commit: Commit, *, late: bool
 ) -> None:
-    """Tell the optional features that a worker's gradient has arrived, whether or not it is accepted.
-
-    They record the worker's step time, how far it has read a stream, and which data shards it has open.
-    `commit` is the message that completes the gradient, and `late` says that the gradient is too old for the
-    current update.
-    """
+    """A gradient has arrived, accepted or not. `late` says that it is too old for the update."""
     adaptive_wait.note_answer(state, worker, assignment)
     batch_sizes.measure(state, worker, assignment, commit, late=late)
     evaluator_choice.note_step(worker, commit, late=late)
@@ -46,10 +38,7 @@ def on_commit(
 
 
 def on_accept(state: State, worker: WorkerState, assignment: Assignment) -> None:
-    """Tell the optional features that a worker's gradient has become part of the update.
-
-    They note that its batch size works and, if workers are missing, which of the update's examples are done.
-    """
+    """A worker's gradient has become part of the update."""
     if assignment.share is not None:
         redistribution.on_accepted(state, worker, assignment.share)
     if assignment.unusual_share is None:
@@ -57,10 +46,7 @@ def on_accept(state: State, worker: WorkerState, assignment: Assignment) -> None
 
 
 def after_update(state: State) -> None:
-    """Tell the optional features, such as data shards and `adaptiveWait`, that an update is complete.
-
-    Call it before `state.current` is replaced for the next iteration.
-    """
+    """An update is complete. Call this before `state.current` is replaced."""
     data_shards.note_update(state)
     evaluator_choice.note_update(state)
     adaptive_wait.note_late_workers(state)  # first, as it must see whether the iteration was redistributed
@@ -68,11 +54,7 @@ def after_update(state: State) -> None:
 
 
 def before_iteration(state: State) -> None:
-    """Let the optional features prepare an iteration.
-
-    They choose each worker's batch size and who reads which part of a stream, and request an evaluation if
-    one is due.
-    """
+    """Let the features prepare an iteration."""
     batch_sizes.rebalance(state)
     data_shards.before_iteration(state)
     evaluation_scheduler.request_if_due(state)
@@ -84,10 +66,7 @@ def before_suspension(state: State) -> None:
 
 
 def on_worker_left(state: State, worker: WorkerState) -> None:
-    """Tell the optional features that a worker was lost or dismissed.
-
-    Call it before the worker's mini-batch is released for another worker to compute.
-    """
+    """A worker was lost or dismissed. Call this before its mini-batch is released."""
     streams.end_catching_up(state, worker.member)
     shard_reports.forget(state, worker)
     redistribution.forget(state, worker)

@@ -65,8 +65,7 @@ class Piece(NamedTuple):
 
     span: int
     elements: slice
-    """The range of the piece's elements, including padding, in the flat array that holds its run of
-    same-dtype tensors."""
+    """The piece's elements in its span, including padding."""
     parts: tuple[Part, ...]
 
 
@@ -118,10 +117,7 @@ def slot_view(section: torch.Tensor, slot: Slot) -> torch.Tensor:
 
 
 def section_of(schema: Schema, slots: tuple[Slot, ...], tensors: Mapping[str, torch.Tensor]) -> memoryview:
-    """Pack the named `tensors` into new read-only bytes, at the offsets and in the dtypes of `slots`.
-
-    `schema`, the description of the model's tensors, gives the total size with padding.
-    """
+    """Pack `tensors` into new read-only bytes, at the offsets and in the dtypes of `slots`."""
     section = torch.zeros(schema.section_bytes(slots), dtype=torch.uint8)
     for slot in slots:
         slot_view(section, slot).copy_(tensors[slot.entry.name].reshape(slot.entry.shape))
@@ -145,7 +141,7 @@ class MasterWeights:
     def __init__(self, slots: Sequence[Slot], total: int) -> None:
         self._spans = spans(slots, total)
         self._arrays = [torch.zeros(span.elements, dtype=_master(span)) for span in self._spans]
-        """The master weights, in one flat array for each run of adjacent tensors of the same dtype."""
+        """One flat array for each span."""
         self._previous = self._arrays
         """The arrays that held the master weights before `move_into` last gave them new memory. `carry_over`
         copies the values from there."""
@@ -171,10 +167,7 @@ class MasterWeights:
         view.data = self.views[part.position].view(-1)[part.start : part.stop]
 
     def pieces(self, *, cut: bool) -> Iterator[Piece]:
-        """Divide the weights into cache-sized pieces, which the optimizer updates separately.
-
-        A large tensor is split over several pieces only with `cut`.
-        """
+        """Divide the weights into pieces. A large tensor is split only with `cut`."""
         position = 0
         for number, span in enumerate(self._spans):
             parts = list[Part]()
@@ -244,11 +237,7 @@ class MasterWeights:
             current[piece.elements].copy_(previous[piece.elements])
 
     def round_into(self, section: torch.Tensor, piece: Piece) -> None:
-        """Round a piece of the master weights to the model's dtype, into the bytes for workers (`section`).
-
-        Nothing is copied if the dtypes are the same, because the master weights then already live in
-        `section`.
-        """
+        """Round a piece into `section`, unless the master weights already live there."""
         span = self._spans[piece.span]
         array = self._arrays[piece.span]
         if DTYPES[span.dtype] is not array.dtype:
@@ -322,10 +311,7 @@ class PagePool:
             return self._new()
 
     def publish(self, page: Page) -> memoryview:
-        """Return a read-only view of the memory block `page`, which is reused once no reference is left.
-
-        A socket that is still sending the view without a copy counts as a reference.
-        """
+        """Return a read-only view of `page`, which is reused once no view, even a socket's, is left."""
         array = page.section.numpy().view()
         array.flags.writeable = False
         weakref.finalize(array, self._take_back, page).atexit = False

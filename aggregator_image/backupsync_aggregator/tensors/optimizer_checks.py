@@ -41,11 +41,7 @@ _GROUP_EXAMPLE: Final = "groups: [{match: ['*.bias', '*norm*'], name: AdamW, lr:
 
 
 def optimizer_problems(spec: OptimizerSpec, *, is_outer: bool = False) -> list[Problem]:
-    """Return the errors in the manifest's optimizer settings that can be found without a model.
-
-    `is_outer` says that `spec` is `aggregation.outerOptimizer`. An error about its name then omits the advice
-    on keeping a script's own optimizer.
-    """
+    """Return the errors that show without a model. `is_outer` is for `aggregation.outerOptimizer`."""
     classes = optimizer_classes()
     unknown = _name_problem(f"{FIELD}.name", spec.name, is_outer=is_outer)
     if unknown:
@@ -106,10 +102,7 @@ def group_problems(
 
 
 def _value_problems(spec: OptimizerSpec) -> list[Problem]:
-    """Return the optimizer arguments that torch rejects, for the base settings or any parameter group.
-
-    The optimizer is built and stepped once per group, because torch checks a group's values only then.
-    """
+    """Build and step the optimizer once per group, as torch checks a group's values only then."""
     base, *groups = assign_groups(spec, ())
     problem = _value_problem(spec, FIELD, base.keywords, spec.keywords)
     if problem:
@@ -124,11 +117,7 @@ def _value_problems(spec: OptimizerSpec) -> list[Problem]:
 def _value_problem(
     spec: OptimizerSpec, field: str, keywords: dict[str, Any], given: dict[str, Any]
 ) -> Problem | None:
-    """Return the error if torch rejects an optimizer with these `keywords`, and otherwise None.
-
-    It names the first of the user's `given` arguments that fails alone, or else their combination. `field` is
-    the path of those arguments in the manifest.
-    """
+    """If torch rejects `keywords`, blame the first of the `given` ones that fails alone, or else all."""
     failure = _failure(spec, keywords, torch.ones(2, 2))
     if not failure:
         return None
@@ -141,10 +130,7 @@ def _value_problem(
 
 
 def mistyped_problems(field: str, keywords: Mapping[str, Any]) -> list[Problem]:
-    """Return problems for values that YAML parsed as the wrong type, which torch might silently accept.
-
-    `keywords` are the arguments to check, and `field` is their path in the manifest.
-    """
+    """Return problems for values that YAML parsed as the wrong type, which torch might accept."""
     checked = ((key, value, _mistyped(value)) for key, value in keywords.items())
     return [Problem(f"{field}.{key}", repr(value), why) for key, value, why in checked if why]
 
@@ -175,10 +161,7 @@ def _mistyped(value: object) -> str:
 
 
 def _failure(spec: OptimizerSpec, keywords: dict[str, Any], tensor: torch.Tensor) -> str | None:
-    """Build the optimizer with the arguments `keywords`, and step it on one tensor.
-
-    Return the error message, or None if that works.
-    """
+    """Return the error from building the optimizer and stepping it on `tensor`, if any."""
     try:
         trial_step(build(spec, [Group((0,), keywords)], [tensor]))
     except Exception as error:  # each class raises its own exception types
