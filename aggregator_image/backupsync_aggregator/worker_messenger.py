@@ -21,10 +21,7 @@ LeaveReason = Literal["succeeded", "failed", "suspended", "fenced", "restart", "
 
 
 class Messenger:
-    """Builds and sends the messages to workers: mini-batches, parameters, evaluations and dismissals.
-
-    It leaves out the tensor layout and the parameters that a worker already has.
-    """
+    """Sends the messages to workers, leaving out the layout and parameters that a worker already has."""
 
     def __init__(
         self,
@@ -48,28 +45,19 @@ class Messenger:
             self._sender.send(peer, message)
 
     def send_shard_moved(self, member: MemberId, message: wire.ShardMoved) -> bool:
-        """Tell a worker that another shard now serves a part of the parameters.
-
-        Returns False if the worker is not connected.
-        """
+        """Tell a worker that another shard serves a part; return False if it is not connected."""
         if (peer := self._peers.of(member)) is None:
             return False
         self._sender.send(peer, message)
         return True
 
     def release_parameters(self, *, all_sections: bool = False) -> None:
-        """Drop the cached messages with the current parameters, so that their memory can be reused.
-
-        With `all_sections`, also drop those with the frozen parameters and the moving average (EMA).
-        """
+        """Drop the cached messages with the current parameters, so that their memory can be reused."""
         for section in ("moving", "frozen", "ema") if all_sections else ("moving",):
             self._sender.forget_version(section)
 
     def send_ticket(self, peer: Peer, effect: AssignTicket, store: ParameterStore) -> None:
-        """Assign a mini-batch to a worker, and prepare the store to receive its gradient.
-
-        The tensor layout and the latest parameters are sent too, if the worker needs them.
-        """
+        """Assign a ticket, with any layout and parameters that it needs, and expect its gradient."""
         parameters = store.parameters
         new_layout = self.send_layout(peer, store)
         serial = store.gradients.expect(effect.member, effect.iteration, effect.ticket, peer.memory)
@@ -103,10 +91,7 @@ class Messenger:
     def send_evaluation(
         self, peer: Peer, iteration: int, store: ParameterStore, earlier: Tensors | None = None
     ) -> None:
-        """Send a worker the parameters to evaluate, and the request to evaluate them.
-
-        These are the current parameters, or `earlier` to repeat an evaluation that was interrupted.
-        """
+        """Ask a worker to evaluate the current parameters, or `earlier` ones after an interruption."""
         self.send_layout(peer, store)
         self._send_frozen(peer, store)
         section = store.begin_evaluation(iteration) if earlier is None else store.repeat_evaluation(earlier)
@@ -117,11 +102,7 @@ class Messenger:
         self._sender.send(peer, wire.Evaluate(iteration, store.parameters.averaged, store.rate.share_done()))
 
     def dismiss(self, peer: Peer, why: LeaveReason, detail: str, store: ParameterStore | None) -> None:
-        """Tell a worker to leave the job, with the reason `why` and its explanation in words, `detail`.
-
-        If the job has succeeded and the worker's program may read the trained model, the final parameters in
-        `store` are sent first, unless `store` is None.
-        """
+        """Tell a worker to leave. After a success, first send the model if its program may read it."""
         result: int | UnsetType = UNSET
         if why == "succeeded" and store is not None and peer.may_read_model:
             result = store.parameters.updates
@@ -136,19 +117,13 @@ class Messenger:
         self._peers.dismiss(peer)
 
     def send_layout(self, peer: Peer, store: ParameterStore) -> bool:
-        """Send a worker the model's tensor layout and the shards' addresses, if it lacks the latest.
-
-        Returns whether anything was sent, in which case the worker needs the parameters again.
-        """
+        """Send any new layout and shards' addresses; return whether the worker needs the parameters again."""
         sent_schema = self._send_schema(peer, store.parameters.schema)
         sent_shards = self._send_shards(peer, store)
         return sent_schema or sent_shards
 
     def _send_shards(self, peer: Peer, store: ParameterStore) -> bool:
-        """Send a worker the shards' addresses if it needs new connections; return whether they were sent.
-
-        If so, the worker needs all parameters again.
-        """
+        """Send the shards' addresses if the worker needs new connections; return whether they were sent."""
         message = None if store.shards is None else store.shards.connect(peer.member)
         if message is not None:
             self._sender.send(peer, message)
@@ -156,10 +131,7 @@ class Messenger:
         return message is not None
 
     def _send_schema(self, peer: Peer, schema: Schema) -> bool:
-        """Send a worker the model's tensor layout if it has an outdated one; return whether it was sent.
-
-        A new layout invalidates the worker's parameters, and the shared memory for its gradients.
-        """
+        """Send a new layout, which invalidates the worker's parameters and the memory for its gradients."""
         if peer.layout == schema.hash:
             return False
         if peer.memory is not None:
@@ -171,10 +143,7 @@ class Messenger:
         return True
 
     def _send_frozen(self, peer: Peer, store: ParameterStore) -> None:
-        """Send a worker the model's frozen parameters, unless they were already sent.
-
-        If those that the worker has built itself equal the job's, it is only told to keep them.
-        """
+        """Send the frozen parameters once. A worker that has built equal ones is only told to keep them."""
         if peer.frozen_sent:
             return
         peer.frozen_sent = True
@@ -191,11 +160,7 @@ class Messenger:
             self._sender.send_section(peer, "frozen", 0, parameters.frozen_section())
 
     def _send_moving(self, peer: Peer, iteration: int, store: ParameterStore, *, exact: bool = False) -> None:
-        """Send a worker the latest trainable parameters and buffers, as those of `iteration`.
-
-        They go in the cheapest form: by shared memory, as quantized deltas, or in full. `exact` rules out the
-        deltas, which lose precision.
-        """
+        """Send the trainable parameters and buffers in the cheapest form. `exact` rules out deltas."""
         parameters = store.parameters
         data = parameters.published()
         memory = parameters.shared_memory

@@ -12,8 +12,7 @@ from typing import Final, NamedTuple
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 
 _ANY_RANK: Final = -1
-"""The rank to pass when a new mini-batch is for no worker in particular, so that it gets the full batch
-size."""
+"""For a new ticket that is for no worker in particular, so that it gets the full batch size."""
 
 
 def runs_to_the_end(seed: int, ticket: int) -> bool:
@@ -29,27 +28,24 @@ class GivenUp(NamedTuple):
     """The mini-batches that were left out, by cause: never applied, and not assigned again."""
 
     skipped: tuple[int, ...] = ()
-    """The indices of the mini-batches that no worker could finish within `maxRequeues` retries, or whose
-    gradients were malformed."""
+    """The tickets that no worker could finish within `maxRequeues` retries, or that were malformed."""
     not_finite: tuple[int, ...] = ()
     declined: tuple[int, ...] = ()
-    """The indices of the mini-batches for which the program's `loss` returned None."""
+    """The tickets for which the program's `loss` returned None."""
 
 
 class TicketAllocator:
-    """Hands out a job's tickets (mini-batch indices) in order, and queues those to be assigned again.
+    """Hands out a job's tickets in order, and queues those to be assigned again.
 
-    The state machine of the iterations owns it, and calls it only from the aggregator's event loop. It hands
-    out a ticket again only after that was given back or requeued. The caller must therefore report each
-    ticket that yields no accepted gradient, or its mini-batch is never trained on.
+    It hands out a ticket again only after that was given back or requeued. The caller must therefore report
+    each ticket that yields no accepted gradient, or its mini-batch is never trained on.
     """
 
     def __init__(self, first: int, returned: Iterable[int], max_requeues: int, *, requeues: bool) -> None:
         self.next = first
-        """The lowest ticket (mini-batch index) that was never assigned to a worker."""
+        """The lowest ticket that was never assigned."""
         self.offset = 0
-        """With `minBatchSize`, how many examples of the full mini-batch with the index `self.next` were
-        already handed out as smaller mini-batches."""
+        """With `minBatchSize`, how many examples of `next` were already handed out in smaller tickets."""
         self.per_epoch: int | None = None
         """The number of full-size mini-batches in an epoch; None while that is unknown."""
         self.limit: int | None = None
@@ -61,15 +57,13 @@ class TicketAllocator:
         self._returned = sorted(returned)
         self._max_requeues = max_requeues
         self._failure_counts: dict[int, int] = {}
-        """For each mini-batch index, how often a worker was lost while computing it, or could not read it."""
+        """For each ticket, how often a worker was lost while computing it, or could not read it."""
         self._tried_ranks: dict[int, set[int]] = {}
         """For each requeued mini-batch, the ranks that were late with it or could not read it."""
         self.drops: dict[int, int] = {}
-        """For each requeued mini-batch, by its index, how often its gradient came too late. Gradients of
-        workers that are late with every mini-batch do not count."""
+        """How often each requeued ticket was late, not counting the workers that are always late."""
         self.scarce = False
-        """Whether a worker has ever found no mini-batch left, as happens at the end of the data. From then
-        on, none is reserved for prefetching."""
+        """Whether a worker has ever found no ticket left. From then on, none is reserved."""
 
     @property
     def returned(self) -> tuple[int, ...]:
@@ -87,33 +81,21 @@ class TicketAllocator:
         return self.limit is None or self.next < self.limit
 
     def index(self, ticket: int) -> int:
-        """Return the position of the mini-batch `ticket` in the job's data, counted in full mini-batches.
-
-        Here that is `ticket` itself. The two differ only in the subclass for `minBatchSize`.
-        """
+        """Return the ticket's position in the data, counted in full mini-batches."""
         return ticket
 
     def count_finished(self, unfinished: Iterable[int]) -> float:
-        """Return how many mini-batches the job is done with: all that it has assigned, less `unfinished`.
-
-        The count is a fraction only in the subclass for `minBatchSize`, whose mini-batches vary in size.
-        """
+        """Return how many full mini-batches were assigned, and are not among the `unfinished` tickets."""
         return self.next - len(list(unfinished))
 
     def available_before(self, end: int | None) -> bool:
-        """Whether a mini-batch is left for a worker whose data ends before index `end` (None: no end).
-
-        With an `end`, only requeued mini-batches count.
-        """
+        """Whether a ticket is left for a worker whose data ends before `end`, if it has ended at all."""
         if end is None:
             return self.available
         return bool(self._returned) and self._returned[0] < end
 
     def restart(self, first: int, returned: Iterable[int]) -> None:
-        """Reset the job's position in its data, so that the next new mini-batch has the index `first`.
-
-        Only the indices in `returned` wait to be assigned again, and all failure counts are forgotten.
-        """
+        """Continue at the ticket `first`, with only `returned` requeued, and forget all failures."""
         self.next = first
         self.offset = 0
         self._returned = sorted(returned)
@@ -127,11 +109,10 @@ class TicketAllocator:
         self._returned = [ticket for ticket in self._returned if self.index(ticket) < limit]
 
     def take(self, rank: int, end: int | None = None) -> int | None:
-        """Hand out a mini-batch index for `rank`: the lowest requeued one, or else a new one.
+        """Hand out the lowest requeued ticket that suits `rank`, or else a new one, if any is left.
 
-        Return None if none is left. If the worker's data ends before index `end`, only requeued indices below
-        that are handed out. A rank gets a mini-batch that it was late with only if nothing else is left: it
-        would be late again.
+        If the worker's data ends before `end`, only requeued tickets below that are handed out. A rank gets a
+        ticket that it was late with only if nothing else is left: it would be late again.
         """
         for place, ticket in enumerate(self._returned):
             if end is not None and ticket >= end:
@@ -146,10 +127,7 @@ class TicketAllocator:
         return None
 
     def take_lowest(self, end: int | None = None) -> int | None:
-        """Hand out the lowest available mini-batch index, for any worker; None if there is none.
-
-        With `end`, only requeued indices below it are handed out.
-        """
+        """Hand out the lowest available ticket. With `end`, it must be a requeued one below that."""
         if self._returned and (end is None or self._returned[0] < end):
             return self._returned.pop(0)
         return self._create(_ANY_RANK) if end is None and self.has_new else None
@@ -198,11 +176,10 @@ class TicketAllocator:
             bisect.insort(self._returned, ticket)
 
     def record_loss(self, ticket: int, *, requeued: bool = False) -> bool:
-        """Record that a worker was lost while computing the mini-batch `ticket`, and requeue or skip it.
+        """Requeue a lost worker's ticket, unless it is `requeued`; return False if it is left out instead.
 
-        Return False if it is now skipped for good. That happens after more than `maxRequeues` lost workers,
-        so that a mini-batch that crashes its worker cannot crash all of them. `requeued` means that it was
-        already requeued.
+        That happens after more than `maxRequeues` lost workers, so that a mini-batch that crashes its worker
+        cannot crash all of them.
         """
         if self.count_loss(ticket) <= self._max_requeues:
             if not requeued:
@@ -216,10 +193,7 @@ class TicketAllocator:
         return False
 
     def count_loss(self, ticket: int) -> int:
-        """Count a worker that was lost while computing the mini-batch `ticket`.
-
-        Return how often that mini-batch has now failed, through a lost worker or a read error.
-        """
+        """Count a failure of `ticket`, and return how often it has now failed."""
         self._failure_counts[ticket] = self._failure_counts.get(ticket, 0) + 1
         return self._failure_counts[ticket]
 
@@ -228,12 +202,9 @@ class TicketAllocator:
         return self._failure_counts.get(ticket, 0) >= self._max_requeues
 
     def unreadable(self, ticket: int, rank: int, ranks: int, *, requeued: bool) -> bool:
-        """Record that `rank` could not read the mini-batch `ticket`, and requeue it unless it already is.
+        """Like `record_loss`, for a ticket that `rank`, one of `ranks` live ones, could not read.
 
-        Return False if it has used up its retries, and is left out instead.
-
-        The failure counts towards `maxRequeues`, like a lost worker. `ranks` is the number of live ranks. The
-        other ranks try the mini-batch first, and then any rank, so that the user is warned soon.
+        The other ranks try it first, and then any rank, so that the user is warned soon.
         """
         tried = self._tried_ranks.setdefault(ticket, set())
         tried.add(rank)
@@ -242,11 +213,10 @@ class TicketAllocator:
         return self.record_loss(ticket, requeued=requeued)
 
     def requeue(self, ticket: int, rank: int, ranks: int = 0, *, by_slow_worker: bool = False) -> None:
-        """Requeue a mini-batch that `rank` was late with, so that other ranks get it first.
+        """Requeue a ticket that `rank` was late with, so that other ranks get it first.
 
-        `ranks` is the number of live ranks, or 0 if unknown. Once all have been late with it, only `rank` is
-        still passed over. `by_slow_worker` means that the worker is always late, so the mini-batch's count of
-        dropped gradients does not rise.
+        `ranks` is the number of live ranks, or 0 if unknown. A worker that is always late (`by_slow_worker`)
+        does not raise the ticket's count in `drops`.
         """
         late = self._tried_ranks.get(ticket, set()) | {rank}
         # A costly mini-batch is late on every rank, and must not wait for the end of the data.

@@ -10,22 +10,17 @@ from backupsync_aggregator.round.features.streams.stream_states import SavedShar
 
 @dataclass(slots=True)
 class ShardProgress:
-    """The progress of training in one data shard, a part of a streamed dataset.
-
-    A mini-batch is finished once it is in an update, or has been skipped for good.
-    """
+    """The progress in one data shard. A mini-batch is finished once it is applied or given up."""
 
     position: int = 0
-    """The number of the data shard's first mini-batch that is neither in an update nor skipped for good."""
+    """The number of the first unfinished mini-batch."""
     trained: int = 0
     """How many of the data shard's mini-batches were trained on, without those that were left out. It
     begins at 0 with each pass of a job without `epochs`."""
     finished: set[int] = field(default_factory=set)
-    """The numbers of the mini-batches that are already in an update or skipped for good, although an earlier
-    one (`position`) is not."""
+    """The numbers of the finished mini-batches after `position`."""
     tickets: dict[int, int] = field(default_factory=dict)
-    """For each of the data shard's mini-batches that is handed out but not finished, the job-wide index
-    (ticket) under which it was assigned."""
+    """The ticket of each mini-batch that is handed out but not finished."""
     end: int | None = None
     """The number after the data shard's last mini-batch; None until a worker has reached the end."""
     states: StateHistory = field(default_factory=StateHistory)
@@ -54,16 +49,15 @@ class ShardProgress:
 class ShardPositions:
     """How far training has come in each data shard of a stream, and which mini-batches are handed out.
 
-    A ticket (a job-wide mini-batch index) is bound to one mini-batch of one data shard when it is first
-    assigned. It keeps that mini-batch when it is requeued, so the usual rules for late, lost and faulty
-    mini-batches apply. A checkpoint stores only the positions: its unfinished tickets are bound again.
+    A ticket is bound to one mini-batch of one data shard when it is first assigned. It keeps that mini-batch
+    when it is requeued, so the usual rules for late, lost and faulty mini-batches apply. A checkpoint stores
+    only the positions: its unfinished tickets are bound again.
     """
 
     def __init__(self, shards: list[ShardProgress]) -> None:
         self.shards = shards
         self.batch_of: dict[int, DataShardBatch] = {}
-        """For each unfinished ticket (a job-wide mini-batch index), the data shard and the mini-batch in it
-        that the ticket stands for."""
+        """What each unfinished ticket stands for."""
 
     @classmethod
     def restored(cls, saved: SavedStream) -> Self:
@@ -86,29 +80,20 @@ class ShardPositions:
         return [index for index, shard in enumerate(self.shards) if not shard.has_ended]
 
     def available(self, index: int, requeued: Collection[int]) -> int | None:
-        """Return the number of the next mini-batch to hand out of data shard `index`; None if it has none.
-
-        Mini-batches whose job-wide index is in `requeued` come before new ones.
-        """
+        """Return the next mini-batch of data shard `index`, if any. `requeued` tickets come first."""
         shard = self.shards[index]
         again = (number for number, ticket in shard.tickets.items() if ticket in requeued)
         return min(again, default=next(shard.new_numbers(), None))
 
     def bind(self, ticket: int, index: int, number: int) -> DataShardBatch:
-        """Make the job-wide index `ticket` stand for mini-batch `number` of data shard `index`.
-
-        Returns that data shard and `number`.
-        """
+        """Make `ticket` stand for mini-batch `number` of data shard `index`."""
         self._unbind(ticket)
         self.shards[index].tickets[number] = ticket
         self.batch_of[ticket] = DataShardBatch(DataShard(index, self.total), number)
         return self.batch_of[ticket]
 
     def end_at(self, index: int, number: int) -> None:
-        """Note that data shard `index` ends before its mini-batch `number`.
-
-        Job-wide mini-batch indices that were given to that one or to later ones become free for other data.
-        """
+        """Note that data shard `index` ends before mini-batch `number`, and free the tickets beyond it."""
         shard = self.shards[index]
         shard.end = number
         for ticket in [ticket for later, ticket in shard.tickets.items() if later >= number]:
@@ -121,10 +106,7 @@ class ShardPositions:
             shard.trained = 0
 
     def continue_at(self, index: int, number: int) -> None:
-        """Move data shard `index` to mini-batch `number`, where its worker has reported that it really is.
-
-        This is for a worker that chooses its mini-batches itself.
-        """
+        """Move data shard `index` to `number`, for a worker that chooses its mini-batches itself."""
         shard = self.shards[index]
         for ticket in list(shard.tickets.values()):
             self._unbind(ticket)
@@ -132,11 +114,7 @@ class ShardPositions:
         shard.finished.clear()
 
     def note_update(self, applied: Collection[int], unfinished: Collection[int]) -> None:
-        """Advance the data shards after an update, past the mini-batches that were applied or skipped.
-
-        Both arguments are tickets (job-wide mini-batch indices). An assigned one that is in neither was
-        skipped for good.
-        """
+        """Advance past the tickets that were applied, or that are no longer unfinished, and so given up."""
         for ticket, ((index, _), number) in list(self.batch_of.items()):
             if ticket in applied or ticket not in unfinished:
                 self._unbind(ticket)
@@ -144,11 +122,7 @@ class ShardPositions:
                 self.shards[index].trained += ticket in applied
 
     def divide_again(self, total: int, *, keeps_positions: bool) -> None:
-        """Change the number of data shards into which the stream is split to `total`.
-
-        With `keeps_positions`, the existing data shards keep their positions. Every other one starts at an
-        estimate: the sum of the old positions, divided by `total`.
-        """
+        """Split the stream into `total` data shards. Those that keep no position start at an estimate."""
         estimate = sum(shard.position for shard in self.shards) // total
         kept = self.shards[:total] if keeps_positions else []
         bound = self.batch_of
@@ -159,11 +133,7 @@ class ShardPositions:
                 self.bind(ticket, index, number)
 
     def saved(self, unfinished: Collection[int]) -> dict[int, SavedShard]:
-        """Return each data shard's position and state for a checkpoint, by its index.
-
-        The mini-batches whose job-wide indices are in `unfinished` count as not read, so a resumed job
-        assigns them again.
-        """
+        """Return each data shard for a checkpoint, in which the `unfinished` tickets count as not read."""
         return dict(enumerate(self._saved(unfinished)))
 
     def _saved(self, unfinished: Collection[int]) -> Iterator[SavedShard]:

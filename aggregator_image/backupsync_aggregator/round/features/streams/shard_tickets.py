@@ -13,10 +13,10 @@ from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerS
 
 
 def take_tickets(state: State, ranks: Collection[int], count: int, held: Iterable[int] = ()) -> list[int]:
-    """Hand out up to `count` mini-batches from the data shards of these ranks, and return their indices.
+    """Hand out up to `count` tickets from the data shards of these ranks.
 
-    The ranks get equally many, counting the mini-batches in `held`, which they already have. A rank with
-    several data shards reads the one that has been trained on least.
+    The ranks get equally many, counting the tickets in `held`, which they already have. A rank with several
+    data shards reads the one that has been trained on least.
     """
     shards = state.streams.shards
     assert shards is not None
@@ -45,10 +45,7 @@ def take_tickets(state: State, ranks: Collection[int], count: int, held: Iterabl
 
 
 def _handed_out(positions: ShardPositions, index: int, requeued: Collection[int] = ()) -> int:
-    """Count the mini-batches of data shard `index` that were trained on or are assigned to a worker.
-
-    Those in `requeued`, which wait to be assigned again, do not count.
-    """
+    """Count the mini-batches of data shard `index` that were trained on or are assigned to a worker."""
     shard = positions.shards[index]
     return shard.trained + sum(ticket not in requeued for ticket in shard.tickets.values())
 
@@ -60,10 +57,7 @@ def next_ticket(state: State, worker: WorkerState) -> int | None:
 
 
 def reader_of(state: State, ticket: int) -> int | None:
-    """Return the rank that reads the data shard of mini-batch `ticket`.
-
-    Returns None if no data shard has been chosen for that index, which happens when it is handed out.
-    """
+    """Return the rank that reads the ticket's data shard, or None if the ticket is not bound yet."""
     shards = state.streams.shards
     assert shards is not None
     batch = shards.positions.batch_of.get(ticket)
@@ -71,10 +65,7 @@ def reader_of(state: State, ticket: int) -> int | None:
 
 
 def has_data(state: State, rank: int | None = None) -> bool:
-    """Whether a sharded stream has a mini-batch to hand out in the data shards that `rank` reads.
-
-    If `rank` is None, all data shards count.
-    """
+    """Whether a mini-batch is left in the data shards that `rank` reads, or in any if it is None."""
     shards = state.streams.shards
     assert shards is not None
     requeued = set(state.tickets.returned)
@@ -83,12 +74,7 @@ def has_data(state: State, rank: int | None = None) -> bool:
 
 
 def describe_reads(state: State, worker: WorkerState, assignment: Assignment) -> DataShardReads | None:
-    """Return which mini-batches of which data shards a worker must read for an assignment.
-
-    The result includes any saved `state_dict` of the stream from which the worker must continue, and is None
-    unless the stream is sharded. A data shard that the worker takes over from another is recorded in the
-    trace.
-    """
+    """Return what a worker must read of a sharded stream, and trace any data shard that it takes over."""
     shards = state.streams.shards
     if shards is None:
         return None
