@@ -5,9 +5,11 @@ import copy
 import pytest
 import torch
 from torch import nn
+from torch.overrides import TorchFunctionMode
 
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync_worker.tensors.flat_model import FlatModel
+from backupsync_worker.tensors.tensor_memory import slot_view
 from backupsync_worker.tensors.transfer import Region, download, upload
 
 
@@ -93,3 +95,63 @@ def test_a_full_check_finds_a_single_written_value_and_copies_back_nothing_else(
     found = [entry.name for entry in flat.schema.entries if "written" in entry.role]
     assert found == [written] * bool(written)
     assert counted["to_host_bytes"] < model[0].weight.nbytes * (len(found) + 0.1)
+
+
+def test_a_teacher_is_copied_back_once_with_nan_for_its_unchanged_values(mock_cuda):
+    student = nn.Sequential(*(nn.Sequential(nn.Linear(256, 256), nn.BatchNorm1d(256)) for _ in range(8)))
+    teacher = copy.deepcopy(student).requires_grad_(False)
+    model = nn.ModuleDict({"student": student, "teacher": teacher}).cuda()
+    flat = FlatModel(model, "float32", 4096)
+    flat.load("frozen", flat.frozen())
+    for parameter in teacher.parameters():
+        parameter.add_(1)
+    flat.changes.settle(())  # finds that the teacher is written
+    flat.load("moving", flat.moving())
+    weight = model.teacher[3][0].weight
+    weight[5] += 1
+    with mock_cuda.counting() as counted:
+        sent = torch.frombuffer(bytearray(flat.buffers()), dtype=torch.uint8)
+    assert counted["to_host"] == 1
+    assert counted["to_host_bytes"] <= len(sent)
+    expected = torch.full((256, 256), torch.nan)
+    expected[5] = weight[5].cpu()
+    (slot,) = (slot for slot in flat.schema.buffer_section if slot.entry.name == "teacher.3.0.weight")
+    torch.testing.assert_close(slot_view(sent, slot), expected, rtol=0, atol=0, equal_nan=True)
+
+
+def test_large_buffers_are_copied_back_only_if_one_has_changed(mock_cuda):
+    model = nn.Linear(4, 4)
+    model.register_buffer("table", torch.zeros(1 << 18))
+    flat = FlatModel(model.cuda(), "float32", 4096)
+    flat.load("moving", flat.moving())
+    with mock_cuda.counting() as counted:
+        assert flat.buffers() is None
+    assert counted["to_host_bytes"] < 100
+    model.table.data[-1] = 1
+    assert flat.buffers() == model.table.cpu().numpy().tobytes()
+
+
+class CallCounter(TorchFunctionMode):
+    """Counts the torch calls that return a tensor, each of which costs the host some microseconds."""
+
+    calls = 0
+
+    def __torch_function__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **(kwargs or {}))
+        self.calls += isinstance(result, torch.Tensor)
+        return result
+
+
+def test_a_step_makes_two_torch_calls_for_each_tensor_that_it_copies(mock_cuda):
+    def calls(layers: int) -> int:
+        flat = FlatModel(nn.Sequential(*(nn.BatchNorm1d(16) for _ in range(layers))).cuda(), "float32", 4096)
+        moving = flat.moving()
+        for _ in range(2):  # the first two mini-batches get a full check for writes
+            flat.changes.settle(())
+        with CallCounter() as counter:
+            flat.load("moving", moving)
+            flat.buffers()
+        return counter.calls
+
+    copied_per_layer = 5 + 3  # all of its tensors are loaded, and its buffers are sent
+    assert calls(20) - calls(10) <= 2 * 10 * copied_per_layer

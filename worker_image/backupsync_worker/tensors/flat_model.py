@@ -4,7 +4,7 @@ Sections are copied or mapped into the model's existing tensors, which are never
 """
 
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 
 import numpy as np
 import torch
@@ -109,24 +109,35 @@ class FlatModel(ModelLayout):
     def buffers(self) -> memoryview | None:
         """Return the model's buffers as bytes to send with a gradient, or None if it has none.
 
-        Parameters that forward writes are included, with NaN for each unchanged value. It also returns None
-        if the buffers total at least 1 MiB and are unchanged since the last `load`.
+        Parameters that forward writes are included, with NaN for each unchanged value. Without those, it also
+        returns None if the buffers total at least 1 MiB and are unchanged since the last `load`.
         """
         slots = self.schema.buffer_section
-        if not slots:
+        size = self.schema.section_bytes(slots)
+        if not slots or (size >= _LARGE_BUFFER_BYTES and all(map(self._is_unchanged_buffer, slots))):
             return None
-        flat = self._read(slots)
-        changed = len(flat) < _LARGE_BUFFER_BYTES
-        for slot in slots:
-            if changed and slot.entry.role == "buffer":
-                continue
-            value = slot_view(flat, slot)
-            before = self.clean[slot.entry.name]
-            if slot.entry.role != "buffer":
-                value.masked_fill_(value == before.to(value.device), float("nan"))
-                changed = changed or not value.isnan().all()
-            changed = changed or not torch.equal(value, before.to(value.device))
-        return _read_only(flat) if changed else None
+        flat = torch.zeros(size, dtype=torch.uint8)
+        tensors = [(slot, self.tensors(slot)[0]) for slot in slots]
+        download(_regions((slot, self._marked_on_gpu(slot, tensor)) for slot, tensor in tensors), flat)
+        for slot, tensor in tensors:
+            if slot.entry.role != "buffer" and tensor.is_cpu:
+                self._mark_unchanged(slot, slot_view(flat, slot))
+        return _read_only(flat)
+
+    def _is_unchanged_buffer(self, slot: Slot) -> bool:
+        if slot.entry.role != "buffer":
+            return False
+        tensor = self.tensors(slot)[0]
+        return torch.equal(tensor, self.clean[slot.entry.name].to(tensor.device))
+
+    def _marked_on_gpu(self, slot: Slot, tensor: Tensor) -> Tensor:
+        """Mark a copy of a parameter on its GPU, so that its loaded value need not reach the host too."""
+        if slot.entry.role == "buffer" or tensor.is_cpu:
+            return tensor
+        return self._mark_unchanged(slot, tensor.detach().clone())
+
+    def _mark_unchanged(self, slot: Slot, value: Tensor) -> Tensor:
+        return value.masked_fill_(value == self.clean[slot.entry.name].to(value.device), float("nan"))
 
     def load(self, section: Section, *chunks: Buffer) -> None:
         """Write received bytes into the model's frozen tensors, or into all its others ("moving").
@@ -173,7 +184,7 @@ class FlatModel(ModelLayout):
             # The write bypassed autograd. Bump the versions, so that torch rejects a backward through a graph
             # that the program kept from older parameters.
             torch.autograd.graph.increment_version(self.trainable)
-            self.clean = self._snapshot(self._received_views if plain else {})
+            self.clean = self._snapshot(self._received_views if plain else {}, self.clean)
             self._as_loaded = True
             self.state.read()
         if self.changes is not None:
@@ -307,8 +318,9 @@ class FlatModel(ModelLayout):
         return self._mapped
 
 
-def _regions(tensors: Iterable[tuple[Slot, Tensor]]) -> list[Region]:
-    return [Region(tensor, slot.offset, DTYPES[slot.entry.dtype]) for slot, tensor in tensors]
+def _regions(tensors: Iterable[tuple[Slot, Tensor]]) -> Iterator[Region]:
+    """Yield the regions one by one, so that temporary tensors need not all exist at once."""
+    return (Region(tensor, slot.offset, DTYPES[slot.entry.dtype]) for slot, tensor in tensors)
 
 
 def _read_only(flat: Tensor) -> memoryview:

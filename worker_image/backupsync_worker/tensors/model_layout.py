@@ -12,6 +12,7 @@ from backupsync.errors import ProgramError
 from backupsync.wire.messages import Role, TensorEntry
 from backupsync.wire.schema import TRAINED, Schema, Slot
 from backupsync_worker.tensors.device import DTYPES
+from backupsync_worker.tensors.tensor_memory import copy_all
 
 DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
 _MAX_NAME_LENGTH = 512
@@ -103,14 +104,17 @@ class ModelLayout:
     def _arrange(self, schema: Schema) -> None:
         self.schema = schema
         self.trainable = [self.parameter(slot.entry.name) for slot in schema.gradient]
-        self.clean = self._snapshot({})
+        self.clean = self._snapshot({}, {})
         """Copies of the buffers, and of the parameters that forward writes, as they were last loaded from the
         aggregator, by name. The program's changes are measured against them."""
 
-    def _snapshot(self, existing: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Return copies of the buffers and the parameters that forward writes, reusing `existing` ones."""
+    def _snapshot(self, existing: dict[str, Tensor], outdated: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return copies of the buffers and the parameters that forward writes, by name.
+
+        `existing` copies are returned as they are, and `outdated` ones are overwritten.
+        """
         slots = [slot for slot in self.schema.buffer_section if slot.entry.name not in existing]
-        return existing | {slot.entry.name: self.tensors(slot)[0].detach().clone() for slot in slots}
+        return existing | copy_all({slot.entry.name: self.tensors(slot)[0] for slot in slots}, outdated)
 
     def parameter(self, name: str) -> nn.Parameter:
         """Return a parameter by its `state_dict` key; for tied weights, that is the first of their keys."""

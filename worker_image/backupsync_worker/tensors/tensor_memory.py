@@ -2,6 +2,7 @@
 
 import ctypes
 import hashlib
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Final
@@ -28,6 +29,26 @@ def fill(target: Bytes, source: ChunkedArray[Bytes], begin: int) -> None:
     """Fill `target` with the bytes of `source` from `begin` on."""
     for start, stop, part in source.between(begin, begin + len(target)):
         target[start - begin : stop - begin] = part
+
+
+@torch.no_grad()
+def copy_all(tensors: Mapping[str, Tensor], outdated: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return a copy of each tensor, in the memory of its `outdated` copy if that still fits.
+
+    A GPU then needs a few kernels for each dtype, instead of one for each tensor.
+    """
+    copies = {}
+    names_by_kind = defaultdict[object, list[str]](list)
+    for name, tensor in tensors.items():
+        kind = (tensor.device, tensor.dtype)
+        copy = outdated.get(name)
+        if copy is None or (copy.device, copy.dtype) != kind or copy.shape != tensor.shape:
+            copy = torch.empty_like(tensor)
+        copies[name] = copy
+        names_by_kind[kind].append(name)
+    for names in names_by_kind.values():
+        torch._foreach_copy_([copies[name] for name in names], [tensors[name] for name in names])
+    return copies
 
 
 def slot_view(flat: Tensor, slot: Slot) -> Tensor:

@@ -105,9 +105,7 @@ def _upload_group(source: ChunkedArray[Bytes], group: Sequence[Region]) -> None:
     fill(staged.numpy(), source, start)
     buffer = staged.to(device, non_blocking=True)
     for alike in _by_kind(group):
-        torch._foreach_copy_(
-            [region.tensor for region in alike], [region.view(buffer, start) for region in alike]
-        )
+        torch._foreach_copy_([region.tensor for region in alike], _views(alike, buffer, start))
 
 
 def _download_group(group: Sequence[Region], flat: Tensor) -> None:
@@ -115,10 +113,24 @@ def _download_group(group: Sequence[Region], flat: Tensor) -> None:
     first = group[0]
     buffer = torch.zeros(end - start, dtype=torch.uint8, device=first.tensor.device)
     for alike in _by_kind(group):
-        torch._foreach_copy_(
-            [region.view(buffer, start) for region in alike], [region.tensor for region in alike]
-        )
+        torch._foreach_copy_(_views(alike, buffer, start), [region.tensor for region in alike])
     flat[first.offset : end].copy_(buffer[first.offset - start :])
+
+
+def _views(alike: Sequence[Region], buffer: Tensor, start: int) -> list[Tensor]:
+    """Return `Region.view` for regions of one kind, with one torch call for each instead of three.
+
+    `buffer` must begin its storage.
+    """
+    first = alike[0]
+    if not first.tensor.is_contiguous():
+        return [region.view(buffer, start) for region in alike]
+    item_bytes = first.dtype.itemsize
+    values = buffer[: alike[-1].end - start].view(first.dtype)
+    return [
+        values.as_strided(tensor.shape, tensor.stride(), (offset - start) // item_bytes)
+        for tensor, offset, _ in alike
+    ]
 
 
 def _span(group: Sequence[Region]) -> tuple[int, int]:
@@ -166,7 +178,7 @@ def _pieces(region: Region, limit: int) -> Iterator[Region]:
     size = region.end - region.offset
     if size <= limit:
         if size:
-            yield region._replace(tensor=tensor)
+            yield Region(tensor, region.offset, region.dtype)
         return
     rows = tensor.view(-1) if tensor.is_contiguous() else tensor
     row_bytes = size // len(rows)

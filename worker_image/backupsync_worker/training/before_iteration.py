@@ -16,6 +16,7 @@ from backupsync.errors import ProgramError
 from backupsync.spec import JobSpec
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.seeding import seed_step
+from backupsync_worker.tensors.tensor_memory import copy_all
 from backupsync_worker.tensors.write_detection import WriteDetector
 from backupsync_worker.training.forward_overlap import ForwardOverlap
 from backupsync_worker.training.gradient_task import GradientTask
@@ -44,7 +45,6 @@ class BeforeIteration:
             self._repeat_writes()
             return
         self._ran_in = None
-        self._values = {}
         trainable = self._watch_trainable()
         seed_step(self._seed, "iteration", step.iteration)
         with torch.no_grad(), nullcontext() if overlap is None else overlap.guard_reading():
@@ -61,7 +61,7 @@ class BeforeIteration:
             return
         self._changes.share_early(is_loaded=is_loaded)
         names = [slot.entry.name for slot in self._flat.schema.buffer_section]
-        self._values = {name: self._tensors(name)[0].detach().clone() for name in names}
+        self._values = copy_all({name: self._tensors(name)[0] for name in names}, self._values)
         self._ran_in = current
 
     def _watch_trainable(self) -> WriteDetector | None:
