@@ -5,7 +5,7 @@ import copy
 import pytest
 import torch
 from torch import nn
-from torch.overrides import TorchFunctionMode
+from torch_calls import CallCounter
 
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync_worker.tensors.flat_model import FlatModel
@@ -129,17 +129,6 @@ def test_large_buffers_are_copied_back_only_if_one_has_changed(mock_cuda):
     assert counted["to_host_bytes"] < 100
     model.table.data[-1] = 1
     assert flat.buffers() == model.table.cpu().numpy().tobytes()
-
-
-class CallCounter(TorchFunctionMode):
-    """Counts the torch calls that return a tensor, each of which costs the host some microseconds."""
-
-    calls = 0
-
-    def __torch_function__(self, function, types, args=(), kwargs=None):
-        result = function(*args, **(kwargs or {}))
-        self.calls += isinstance(result, torch.Tensor)
-        return result
 
 
 def test_a_step_makes_two_torch_calls_for_each_tensor_that_it_copies(mock_cuda):

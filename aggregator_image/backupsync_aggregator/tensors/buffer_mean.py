@@ -136,7 +136,7 @@ class BufferState:
             if not (_has_finite_sum(sent) or _is_valid(sent, array.values(self.section.numpy().data))):
                 return False
         parameters = (array.values(data) for array in self._checked_parameters)
-        return all(_has_finite_sum(sent) or not sent.isinf().any() for sent in parameters)
+        return not any(map(_has_infinity, parameters))
 
     def were_written(self, data: Buffer) -> bool:
         """Whether the packed buffers that a worker has sent show that its program writes to the model."""
@@ -146,6 +146,11 @@ class BufferState:
 def _has_finite_sum(values: Tensor) -> bool:
     """Prove in one cheap pass that all elements are finite. False may also mean an overflow."""
     return math.isfinite(values.sum())
+
+
+def _has_infinity(values: Tensor) -> bool:
+    """Whether any element is infinite. The sum is five times faster, and almost always rules that out."""
+    return not math.isfinite(values.abs().nansum()) and bool(values.isinf().any())
 
 
 def _is_valid(new: Tensor, old: Tensor) -> bool:
@@ -269,13 +274,17 @@ def _written(slot: Slot, gradients: Sequence[WeightedGradient]) -> torch.Tensor:
     writers = [
         (gradient.buffers, float(gradient.examples)) for gradient in gradients if gradient.buffers is not None
     ]
-    values = [_bytes(data, slot.offset, slot.offset + slot.size) for data, _ in writers]
-    wide = [_wide(value.view(DTYPES[slot.entry.dtype])).view(slot.entry.shape) for value in values]
-    return _mean_of_finite(wide, [examples for _, examples in writers])
+    first, *others = (_slot_bits(data, slot) for data, _ in writers)
+    if all(np.array_equal(first, other) for other in others):  # as after `before_iteration`
+        return _slot_values(writers[0][0], slot)
+    values = [_slot_values(data, slot) for data, _ in writers]
+    return _mean_of_finite(values, [examples for _, examples in writers])
 
 
-def _bytes(data: Buffer, begin: int, end: int) -> torch.Tensor:
-    return copy_in(memoryview(data).cast("B")[begin:end])
+def _slot_values(data: Buffer, slot: Slot) -> Tensor:
+    """Return a copy of a tensor in packed buffers, in float32 or float64."""
+    raw = copy_in(memoryview(data).cast("B")[slot.offset : slot.offset + slot.size])
+    return _wide(raw.view(DTYPES[slot.entry.dtype])).view(slot.entry.shape)
 
 
 def _mean_of_finite(values: Sequence[torch.Tensor], weights: Sequence[float]) -> torch.Tensor:

@@ -5,6 +5,7 @@ import pstats
 
 import pytest
 import torch
+from torch_calls import CallCounter
 
 from backupsync.wire.chunked_array import ChunkedArray
 from backupsync.wire.messages import TensorEntry
@@ -155,3 +156,19 @@ def test_a_stale_gradient_catches_up_after_buffers_were_added_or_reshaped():
     sent = ones(schema) | {"bank": torch.tensor([1.0, 3])}
     caught_up = state_of(schema, current).catch_up(packed(schema, sent), first)
     assert caught_up == packed(schema, sent | {"bank": torch.tensor([2.0, 3])})
+
+
+@pytest.mark.parametrize("dtype", FLOATS)
+def test_a_teacher_that_all_workers_have_moved_alike_costs_no_torch_call_for_each_of_them(dtype):
+    schema = Schema((TensorEntry("teacher", dtype, (3,), "written"),))
+    moved = {"teacher": torch.tensor([0.3, torch.nan, -7], dtype=DTYPES[dtype])}
+
+    def torch_calls(workers: int) -> int:
+        state = state_of(schema, ones(schema))
+        gradients = [gradient(schema, moved) for _ in range(workers)]
+        with CallCounter() as counter:
+            state.average(gradients)
+        assert torch.equal(state.tensors()[0], moved["teacher"].nan_to_num(1))
+        return counter.calls
+
+    assert torch_calls(8) == torch_calls(2)
