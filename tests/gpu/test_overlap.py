@@ -3,8 +3,10 @@
 from training_cases.checked_programs import InThread, Stateful
 from training_cases.overlapping_programs import (
     Cell,
+    LoadedInParts,
     Mining,
     WideCell,
+    has_loaded_early,
     intercepted_calls,
     train,
     train_both_ways,
@@ -36,3 +38,7 @@ def test_the_extra_pass_of_a_check_leaves_no_trace(jobs):
 def test_a_read_in_another_thread_turns_the_overlap_off(jobs):
     (warning,) = warnings(train_both_ways(jobs, InThread, is_safe=False, device="cuda"))
     assert "another thread" in warning
+
+
+def test_a_large_parameter_is_copied_in_parts_while_it_arrives(jobs):
+    assert has_loaded_early(train_both_ways(jobs, LoadedInParts, device="cuda", shards=2))

@@ -10,6 +10,7 @@ from torch.utils.data import IterableDataset
 
 from backupsync.trace import Gradient
 from backupsync.wire.messages import Parameters
+from backupsync_worker.tensors import lazy_parameters
 
 from .checked_training import same
 
@@ -21,6 +22,12 @@ def _nothing_compiled():
     """The workers are threads of this process, in which another test may have used torch.compile."""
     if dynamo := sys.modules.get("torch._dynamo.utils"):
         dynamo.counters.clear()
+
+
+@pytest.fixture(autouse=True)
+def _small_parts(monkeypatch):
+    """A fault then finds a parameter partly loaded."""
+    monkeypatch.setattr(lazy_parameters, "PART_BYTES", 400)
 
 
 class Layers(Program):

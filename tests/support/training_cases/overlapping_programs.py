@@ -1,6 +1,7 @@
 """Programs for `overlapForward` whose data code uses the model, and one with many small operations."""
 
 import itertools
+import sys
 
 import torch
 from safetensors.torch import load_file
@@ -9,10 +10,12 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 import backupsync
 from backupsync.trace import Noticed
+from backupsync_worker.tensors import lazy_parameters
 from training_cases.held_back import hold_back_parameters, overlapped, receive_all_parameters
 
 ITERATIONS = 10
 FIRST_OVERLAPPED = 3
+LOADED_EARLY = "a part of a parameter was loaded while the rest was arriving"
 
 
 class Plain(backupsync.Program):
@@ -130,6 +133,25 @@ class WideCell(Cell):
         return self.net
 
 
+class LoadedInParts(Plain):
+    """Its weights are loaded in parts that span chunks, and of which the last is shorter."""
+
+    def __init__(self):
+        super().__init__()
+        lazy_parameters.PART_BYTES = 3000
+        load_early = lazy_parameters.Bucket.load_early
+
+        def report(bucket, source, has_arrived):
+            def has_part(begin, end):
+                if has_arrived(begin, end):
+                    print(LOADED_EARLY, file=sys.stderr)
+                return has_arrived(begin, end)
+
+            load_early(bucket, source, has_part)
+
+        lazy_parameters.Bucket.load_early = report
+
+
 def own_loop():
     """A script that forks a loader process in each step, whose collate uses the model."""
     with backupsync.join() as session:
@@ -173,6 +195,10 @@ def train_both_ways(jobs, program, *, overlaps=True, is_safe=True, **settings):
 
 def warnings(job):
     return [line.fact for line in job.lines(Noticed) if line.reason == "ForwardNotOverlapped"]
+
+
+def has_loaded_early(job):
+    return any(LOADED_EARLY in log.read_text() for log in job.directory.rglob("*.log"))
 
 
 def intercepted_calls(job):

@@ -178,6 +178,10 @@ class ArrivingSection(ChunkedArray[_Bytes]):
             self._arrived.add(piece)
         return True
 
+    def has_between(self, begin: int, end: int) -> bool:
+        """Whether the bytes of one tensor from offset `begin` to `end` have arrived."""
+        return self.has(self._locate(begin, end))
+
     def ranges_of(self, slots: Iterable[Slot]) -> list[Piece]:
         """Return the sender and byte range of each part of these tensors, with adjacent ranges joined."""
         pieces: list[Piece] = []

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import pairwise
 from types import FrameType
 from typing import Any, Final, Self
 
@@ -44,6 +45,9 @@ intercepts that call can remove itself in time."""
 CALLS_PER_CHECK: Final = 32
 """How many torch calls a `FirstUseGuard` intercepts between two checks whether all parameters have arrived. A
 check costs as much as a few calls."""
+PART_BYTES: Final = 2 << 20
+"""The size of the parts in which a large parameter is loaded while it arrives. Copying one takes about ten
+times as long as the Python code around it."""
 _SMALLEST_BUCKET: Final = 1 / 64
 """The smallest target size of a bucket of parameters that is loaded during a forward pass, as a fraction of
 the model."""
@@ -225,6 +229,8 @@ class Bucket:
         """The bucket's size in bytes."""
         self._detector = WriteDetector({slot.entry.name: tensor for slot, tensor in self._parameters})
         self.parameters = [parameter for _, parameter in self._parameters]
+        self._missing_parts: dict[int, list[tuple[int, int]]] = {}
+        """The byte ranges that `load_early` has left since `prepare`, by the offset of their parameter."""
         self._copies: list[torch.cuda.Event] = []
         self._in_use = False
 
@@ -236,6 +242,7 @@ class Bucket:
     def prepare(self) -> None:
         """Make the next `load` follow the kernels that were queued so far, which may read the old values."""
         self._in_use = False
+        self._missing_parts.clear()
         for device in {parameter.device for parameter in self.parameters} & self._streams.keys():
             self._streams[device].wait_stream(torch.cuda.current_stream(device))
 
@@ -245,13 +252,39 @@ class Bucket:
         On a GPU, the copies are only started, and `use` waits for them.
         """
         self._in_use = False
-        regions_by_device: dict[torch.device, list[Region]] = {}
+        regions = []
         for slot, parameter in self._parameters:
-            alias = parameter.data  # with a version counter of its own
-            if alias.is_cpu and alias.is_contiguous():
-                fill(bytes_of(alias), source, slot.offset)
+            if (missing := self._missing_parts.get(slot.offset)) is None:
+                regions.append(Region(parameter.data, slot.offset, parameter.dtype))
             else:
-                regions_by_device.setdefault(alias.device, []).append(Region(alias, slot.offset, alias.dtype))
+                regions += [_region_of(part, slot, parameter) for part in missing]
+        self._copy(source, regions)
+
+    def load_early(self, source: ChunkedArray[Bytes], has_arrived: Callable[[int, int], bool]) -> None:
+        """Copy those parts of the large parameters whose byte range has arrived, which `load` then skips.
+
+        A large embedding is thus copied while the rest of it arrives, instead of afterwards.
+        """
+        for slot, parameter in self._parameters:
+            if slot.size < PART_BYTES or not parameter.is_contiguous():
+                continue
+            if slot.offset not in self._missing_parts:
+                end = slot.offset + slot.size
+                self._missing_parts[slot.offset] = list(pairwise([*range(slot.offset, end, PART_BYTES), end]))
+            missing = self._missing_parts[slot.offset]
+            for part in [part for part in missing if has_arrived(*part)]:
+                missing.remove(part)
+                # One at a time, because `upload` would also stage the gaps between them.
+                self._copy(source, [_region_of(part, slot, parameter)])
+
+    def _copy(self, source: ChunkedArray[Bytes], all_regions: Iterable[Region]) -> None:
+        """Load regions of the parameters' `.data`, which leaves the version counters for autograd alone."""
+        regions_by_device: dict[torch.device, list[Region]] = {}
+        for region in all_regions:
+            if region.tensor.is_cpu and region.tensor.is_contiguous():
+                fill(bytes_of(region.tensor), source, region.offset)
+            else:
+                regions_by_device.setdefault(region.tensor.device, []).append(region)
         for device, regions in regions_by_device.items():
             if (stream := self._streams.get(device)) is None:
                 upload(source, regions)
@@ -281,6 +314,12 @@ class Bucket:
         Writes are watched from the call of `use` or `watch_writes` on.
         """
         return bool(self._detector.written())
+
+
+def _region_of(part: tuple[int, int], slot: Slot, parameter: Tensor) -> Region:
+    begin, end = part
+    elements = slice((begin - slot.offset) // parameter.itemsize, (end - slot.offset) // parameter.itemsize)
+    return Region(parameter.data.view(-1)[elements], begin, parameter.dtype)
 
 
 def last_buckets(buckets: Sequence[Bucket]) -> dict[int, int]:

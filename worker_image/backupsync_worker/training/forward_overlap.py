@@ -373,24 +373,28 @@ class ForwardOverlap:
         assert self._plan is not None and self._task is not None
         ahead = min(count + 1, len(self._plan.buckets))  # a GPU copies the next one while it computes
         arrived = self._loaded_buckets >= ahead or self._task.await_parameters(
-            lambda: self._load_arrived(ahead) >= count
+            lambda: self._load_arrived(count, ahead)
         )
         for bucket in self._plan.buckets[: min(count, self._loaded_buckets)]:
             bucket.use()
         return arrived
 
-    def _load_arrived(self, limit: int) -> int:
+    def _load_arrived(self, needed: int, limit: int) -> bool:
+        """Load what has arrived of the first `limit` buckets; return whether that covers the `needed`."""
         assert self._plan is not None and self._arriving is not None
         while self._loaded_buckets < limit and self._arriving.has(self._ranges[self._loaded_buckets + 1]):
             self._plan.buckets[self._loaded_buckets].load(self._arriving)
             self._loaded_buckets += 1
-        return self._loaded_buckets
+        if self._loaded_buckets < needed:
+            self._plan.buckets[self._loaded_buckets].load_early(self._arriving, self._arriving.has_between)
+        return self._loaded_buckets >= needed
 
     def _load_missing(self, source: ArrivingSection | None = None) -> None:
         """Stop waiting for the parameters that are not loaded yet, and load them from `source`, if any."""
         assert self._plan is not None
         if source is not None:
             for bucket in self._plan.buckets[self._loaded_buckets :]:
+                bucket.prepare()
                 bucket.load(source)
         self._loaded_buckets = len(self._plan.buckets)
         self._load(self._loaded_buckets)
