@@ -203,13 +203,39 @@ def test_a_slow_worker_that_hangs_delays_only_one_evaluation_by_a_few_iterations
     assert [iteration // 2 for iteration in iterations[1:]] == [24, 36, 48, 60]
 
 
-def test_a_lost_evaluation_is_repeated_at_once_by_another_worker():
-    job = TimedJob({SLOW: 2.36, 2: 2.36}, backups=2).run(29).job
-    (evaluator,) = job.emitted.evaluating
-    assert evaluator in (2, SLOW)
-    job.leave(evaluator)
+def test_a_lost_evaluation_is_not_repeated_by_the_worker_that_lost_it():
+    job = Job(2, 1, training={"evaluation": {"everyIterations": 3}}).start()
     job.push(0, 1)
-    assert job.emitted.evaluating[1:] in ([0], [1])
+    job.commit(2)
+    job.after(1).push(0, 1)
+    job.after(1).push(0, 1)
+    job.ready(2)
+    job.join(2)  # it has reconnected
+    job.push(0, 1)
+    job.ready(2)
+    assert job.emitted.evaluating == [2, 0]
+
+
+def test_a_worker_is_not_preferred_before_one_of_its_late_steps_is_timed():
+    job = Job(2, 1, training={"evaluation": {"everyIterations": 4}}).start()
+    job.push(2, 1)
+    job.abandon(0)
+    job.ready(0)
+    for _ in range(3):
+        job.after(1).push(0, 1)
+    assert job.emitted.evaluating == [0]
+
+
+def test_in_mode_async_the_workers_take_turns_as_no_update_waits_for_any():
+    aggregation = {"maxStaleness": 0}
+    job = Job(
+        2, mode="Async", aggregation=aggregation, training={"evaluation": {"everyIterations": 3}}
+    ).start()
+    job.push(0)
+    job.commit(1)
+    job.after(1).push(0)
+    job.after(1).push(0)
+    assert job.emitted.evaluating == [0]
 
 
 def test_a_worker_whose_replacement_is_on_its_way_does_not_evaluate():
