@@ -12,8 +12,7 @@ from backupsync.waiting.causes import SLOW_MACHINE
 from backupsync.waiting.totals import Finding, TimeBreakdown
 
 LARGE_SHARE: Final = 0.2
-"""The fraction of a job's time that an overhead, such as communication or checkpoints, must exceed before a
-change of settings is recommended."""
+"""The fraction of a job's time from which an overhead gets a recommendation."""
 CAUSE_OF_PART: Final = {
     "data_loading": "data",
     "garbage_collection": "gc",
@@ -22,27 +21,22 @@ CAUSE_OF_PART: Final = {
     "checkpoints": "checkpoints",
     "missing_workers": "missing",
 }
-"""Maps each category of a job's time that affects all workers alike (a key of `time_shares.PARTS`) to the
-`cause` of the finding that reports it."""
+"""The finding's `cause` for each key of `time_shares.PARTS` that affects all workers alike."""
 BEFORE_RESUME: Final = "mostly before the job was last resumed or edited"
 _MIN_SECONDS: Final = 2.0
-"""The least total time that an overhead such as checkpoints must take to get advice, however large its
-fraction of a very short run is."""
+"""The least time for which an overhead gets advice, however large its share of a very short run is."""
 _MIN_LOADING_SECONDS: Final = 0.005
-"""The least data loading time per iteration for which the report suggests a fix. A faster batch takes about
-as long to arrive from a loader process as to load."""
+"""A batch that loads faster takes about as long to arrive from a loader process, so it gets no advice."""
 _MIN_COMMUNICATION_SECONDS: Final = 0.05
-"""The least communication time per iteration for which the report suggests a fix. A shorter exchange may be
-latency or a busy node, which sending less does not lower."""
+"""A shorter exchange per iteration may be latency or a busy node, which sending less does not lower."""
 _MIN_EXCHANGED_BYTES: Final = 62_500
-"""The fewest bytes that all workers together must exchange per iteration for the report to suggest a fix for
-slow communication. Even a link of 10 Mbit/s carries less within `_MIN_COMMUNICATION_SECONDS`, so a longer
-exchange is not caused by its size."""
+"""The fewest bytes per iteration that get advice on communication. Even a link of 10 Mbit/s carries less
+within `_MIN_COMMUNICATION_SECONDS`, so a longer exchange is not caused by its size.
+"""
 _MAX_COMPRESSED_BITS_PER_SECOND: Final = 2.5e9
 """The fastest link for which Int8 is recommended. On faster ones, it costs more CPU time than it saves."""
 _TARGET_SHARE: Final = 0.05
-"""When a longer interval between evaluations or checkpoints is recommended, it is chosen so that their pauses
-take about this fraction of the time."""
+"""The fraction of the time that pauses should take with a recommended interval."""
 _MAX_LOADER_WORKERS: Final = 16
 """The most loader processes that are recommended. More processes than this rarely have a CPU each."""
 _OWN_LOADER: Final = "raise num_workers of the script's DataLoader"

@@ -41,8 +41,6 @@ class Authenticated(NamedTuple, Generic[H]):
 
 
 class _Pending(NamedTuple, Generic[H]):
-    """An authentication challenge that was sent to a peer, and has not been answered yet."""
-
     hello: H
     challenge: Challenge
     sent_at: float
@@ -64,11 +62,7 @@ class Authenticator(Generic[H]):
         limit: int,
         is_member: Callable[[H], bool] = lambda _: False,
     ) -> None:
-        """Prepare to authenticate the peers whose hello message has the type `kind`, for the job `uid`.
-
-        `epoch` is the aggregator's attempt number, which rises with each replacement. At most `limit`
-        unanswered challenges are kept; beyond that, the oldest is dropped.
-        """
+        """At most `limit` unanswered challenges are kept; beyond that, the oldest is dropped."""
         self.version_conflict = ""
         """The error about the first authenticated peer with another protocol version for which `is_member`
         holds; else empty. It fails the job, which a stranger or a replaced pod must not be able to do."""
@@ -81,10 +75,7 @@ class Authenticator(Generic[H]):
         self._pending: dict[bytes, _Pending[H]] = {}
 
     def challenge(self, route: bytes, hello: H, now: float = 0.0) -> Challenge:
-        """Return a new challenge for the peer that sent `hello`, and remember it under its ZeroMQ `route`.
-
-        `now` is stored for `expire`. Raises Rejected if the peer belongs to another job.
-        """
+        """Return a challenge, and keep it under `route`. Raises Rejected for a peer of another job."""
         if hello.job != self._uid:
             detail = (
                 f"this aggregator serves job {self._uid}, but the {self._role} belongs to job {hello.job}"
@@ -98,18 +89,11 @@ class Authenticator(Generic[H]):
         return challenge
 
     def claimed(self, route: bytes) -> H | None:
-        """Return the hello message of the peer at this ZeroMQ `route`, whose claims are not verified yet.
-
-        Returns None if that peer has no unanswered challenge.
-        """
+        """Return the unverified hello of the peer at `route`, if it has an unanswered challenge."""
         return self._pending[route].hello if route in self._pending else None
 
     def verify(self, route: bytes, proof: Signed | None) -> Authenticated[H]:
-        """Check a peer's answer to its challenge, and return the authenticated peer.
-
-        `proof` is None if the peer sent any other message. A challenge can be answered only once. Raises
-        Rejected.
-        """
+        """Check a challenge's one answer, which is None for any other message. Raises Rejected."""
         if proof is None or route not in self._pending:
             detail = f"the {self._role} sent a message before it had authenticated; it must reconnect"
             raise Rejected(RefusalCode.NOT_JOINED, detail)
@@ -157,10 +141,9 @@ def aggregator_proof(key: bytes, hello: AnyHello, challenge: Challenge) -> bytes
 def attach_proof(
     key: bytes, side: Literal["worker", "shard"], shard_nonce: bytes, connection: int, worker_nonce: bytes
 ) -> bytes:
-    """Return the 32-byte MAC that proves the job's key when a worker connects to a shard.
+    """Return the MAC with which `side` proves the job's key on a worker's connection to a shard.
 
-    `side` says which of the two sends it; a shard that connects in order to mirror another is the "worker".
-    The MAC covers each side's random nonce and `connection`, the number that identifies this connection.
+    A shard that connects in order to mirror another is the "worker".
     """
     transcript = msgspec.msgpack.encode(("attach", side, shard_nonce, connection, worker_nonce))
     return hmac.new(key, transcript, hashlib.sha256).digest()

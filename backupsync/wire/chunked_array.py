@@ -6,11 +6,9 @@ from itertools import accumulate
 from typing import Any, Final, Generic, TypeVar
 
 _KEPT: Final = 4096
-"""The most index ranges whose views a `ChunkedArray` caches. A model may have millions that are each read
-once."""
+"""The most index ranges whose views are cached. A model may have millions that are each read once."""
 
 Flat = TypeVar("Flat", bound=Any)
-"""A 1-D NumPy array or tensor."""
 
 
 class ChunkedArray(Generic[Flat]):
@@ -29,10 +27,7 @@ class ChunkedArray(Generic[Flat]):
         return iter(self._parts)
 
     def between(self, begin: int, end: int) -> Sequence[tuple[int, int, Flat]]:
-        """Return the elements [begin, end) without a copy, as one (start, stop, view) per chunk.
-
-        `start` and `stop` are indices in the whole array. The result is cached.
-        """
+        """Return the elements [begin, end) as one cached (start, stop, view) per chunk, without a copy."""
         if (views := self._views.get((begin, end))) is None:
             if len(self._views) >= _KEPT:  # several threads may have exceeded the limit together
                 self._views.clear()

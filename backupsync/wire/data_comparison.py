@@ -11,16 +11,13 @@ from backupsync.reasons import Remark
 from backupsync.wire.messages import DataFingerprint
 
 REMEMBERED: Final = 4096
-"""How many hashes of the workers' data are kept for comparison, for each kind of hash. For a stream, that
-reaches back an hour or more."""
+"""How many hashes of each kind are kept. For a stream, that reaches back an hour or more."""
 MIN_REPEATS: Final = 3
 RECENT_BATCHES: Final = 16
-"""A warning about repeated data is given if `MIN_REPEATS` of this many latest hashed mini-batches duplicate
-earlier ones. A dataset with a few duplicate examples would not cause that by accident."""
+"""A few duplicate examples would not cause `MIN_REPEATS` among this many hashed mini-batches."""
 
 MIN_DIFFERENT_EXAMPLES: Final = 2
-"""How many examples must differ between two workers' datasets, at the same indices, to fail the job. One
-example may differ because a float was rounded the other way."""
+"""The differing examples that fail the job. A single one may have a float that was rounded otherwise."""
 
 _Key = TypeVar("_Key")
 _Value = TypeVar("_Value")
@@ -54,9 +51,7 @@ class DataComparison:
     def __init__(self) -> None:
         self._stream: dict[int, tuple[bytes, str]] = {}
         self._stream_start: dict[int, tuple[bytes, str]] = {}
-        """For mini-batches 0, 1, 2, 4, 8 and so on of a streamed dataset, the first hash that was reported,
-        and its sender. They are kept apart from the recent ones, because a worker that joins later reads them
-        too."""
+        """The first hash and sender of mini-batches 0, 1, 2, 4 and so on, which a later worker reads too."""
         self._has_one_dataset = True
         self._batches: dict[tuple[int, bytes], int] = {}
         self._were_repeats: deque[bool] = deque(maxlen=RECENT_BATCHES)
@@ -65,10 +60,7 @@ class DataComparison:
         self._changing: dict[bytes, str] = {}
 
     def add(self, sender: str, message: DataFingerprint) -> Remark | None:
-        """Record a hash of a worker's data, and return the problem that it reveals, if any.
-
-        `sender` is a name such as `worker 2`.
-        """
+        """Record a hash from a `sender` such as `worker 2`, and return the problem that it reveals."""
         match message.kind:
             case "stream" | "shard":
                 return self._add_of_stream(sender, message) if self._has_one_dataset else None
@@ -128,10 +120,7 @@ class DataComparison:
 
 
 def _first(known: dict[_Key, _Value], key: _Key, value: _Value) -> _Value:
-    """Return the value that `known` has for `key`, after storing `value` if it had none.
-
-    The oldest key is forgotten once there are more than `REMEMBERED`.
-    """
+    """Return the first value that `known` has had for `key`, among the last `REMEMBERED` keys."""
     first = known.setdefault(key, value)
     if len(known) > REMEMBERED:
         del known[next(iter(known))]

@@ -44,18 +44,11 @@ class RankProof(Message, tag="rank-proof", frozen=True):
 
 
 class AgentProof(RankProof, tag="agent-proof", frozen=True):
-    """The proof of the job's key from a worker's agent, the process that launches its ranks.
-
-    The agent's `RankHello` names the worker's first rank.
-    """
+    """The proof of the job's key from a worker's agent, whose `RankHello` names the worker's first rank."""
 
 
 class SupervisorProof(RankProof, tag="supervisor-proof", frozen=True):
-    """The proof of the job's key from a supervisor, the process that restarts a pod's ranks in place.
-
-    Each restart of the ranks raises the attempt number, but the supervisor's `RankHello` has the one with
-    which its pod was created.
-    """
+    """The proof of the job's key from a supervisor, whose `RankHello` has its pod's first attempt."""
 
 
 class Ready(Message, tag="ready", frozen=True):
@@ -65,38 +58,29 @@ class Ready(Message, tag="ready", frozen=True):
     index: Index
     forward: Seconds
     waits: bool = False
-    """Whether the rank waits for the aggregator's `Decision`, which says if it may leave out this backward
-    pass, before it continues."""
+    """Whether the rank waits for the aggregator's `Decision` before it continues."""
 
 
 class Wait(Struct, frozen=True, forbid_unknown_fields=True):
     """A collective before backward in which the rank has waited for the others."""
 
     place: Literal["other", "buffers", "forward"]
-    """Where the rank waited: between two passes (`other`), in DDP's broadcast of the buffers (`buffers`), or
-    from the start of the forward pass on (`forward`)."""
+    """Between two passes, in DDP's broadcast of the buffers, or from the start of the forward pass on."""
     after: Seconds
-    """The seconds that the rank had worked since its previous backward pass when it reached this collective.
-    Time spent waiting in collectives is not included."""
+    """How long the rank had worked since its previous backward pass, without waiting in collectives."""
     name: Short
-    """What identifies the collective in which the rank waited: the script's line that called it or, for DDP's
-    broadcast of the model's buffers, the name of one of them."""
+    """The script's line that called the collective or, for DDP's broadcast, the name of a buffer."""
 
 
 class Done(Message, tag="done", frozen=True, kw_only=True):
-    """A DDP rank's report that it has computed a backward pass, or left it out because it is slow.
-
-    Its times for the phases of the step are those of the rank's device.
-    """
+    """A rank's report that it has computed or skipped a backward pass, with the times of its device."""
 
     iteration: Index
     last: bool = True
-    """Whether this backward pass all-reduced the gradients, which ends the iteration. False for the earlier
-    passes of gradient accumulation."""
+    """Whether this pass all-reduced the gradients, which ends the iteration."""
     skipped: bool = False
     skippable: bool = True
-    """Whether the rank could have left out this backward pass, had the aggregator permitted that because it
-    is slow."""
+    """Whether the rank could have skipped this pass, had the aggregator permitted that."""
     data_flaw: Short = ""
     """Why the rank's data may not be a random part of all data, if that keeps it from skipping; a clause."""
     dataset_length: Index = 0
@@ -111,8 +95,7 @@ class Done(Message, tag="done", frozen=True, kw_only=True):
     throttled: Seconds = 0.0
     examples: Index = 0
     is_counted: bool = False
-    """Whether `examples` can be trusted as the number of examples. Otherwise it is only the first dimension
-    of the model's input, which may also be a length."""
+    """Whether `examples` is sure. Otherwise it is the input's first dimension, which may be a length."""
     loss: float | None = None
     device: Short = "cpu"
     index: Index = 0
@@ -122,31 +105,23 @@ class Done(Message, tag="done", frozen=True, kw_only=True):
     """The seconds for which the rank waited for the all-reduce of the gradients."""
     waits: tuple[Wait, ...] = ()
     ddp: bool = True
-    """Whether the script has a DistributedDataParallel model. A script without one reports all passes of an
-    iteration as a single pass."""
+    """Whether the script has a DDP model. One without reports all passes of an iteration as one."""
     balanced_size: Index = 0
-    """The batch size that `backupsync.ddp.balance` has assigned to the rank, even if this batch was an
-    epoch's short last one; 0 without balancing."""
+    """The size that `backupsync.ddp.balance` has assigned, even to an epoch's short last batch; or 0."""
     loading: Seconds | None = None
-    """The seconds that the rank waited for training data while its device was idle; None if the script uses
-    no `DataLoader`."""
+    """How long the rank waited for data while its device was idle; None without a `DataLoader`."""
     after_model: Seconds = 0.0
-    """The seconds of `forward` that came after the model had returned, in which the script computes the loss
-    and often logs."""
+    """The part of `forward` after the model had returned, in which the script computes the loss."""
     gc_other: Seconds = 0.0
     gc_compute: Seconds = 0.0
-    """The seconds of Python garbage collection during forward and backward. `gc_other` has those between two
-    passes."""
+    """Garbage collection during forward and backward. `gc_other` has that between two passes."""
     system: Seconds = 0.0
     """The seconds of the rank's CPU time (`cpu`) that were spent in the kernel."""
     line: Short = ""
-    """The script's line at which the rank was sampled most often between two passes, outside forward and
-    backward."""
+    """The script's line at which the rank was sampled most often between two passes."""
     batches: Index = 0
-    """How many batches of training data the rank has fetched so far."""
     can_balance: bool | None = None
-    """Whether `backupsync.ddp.balance`, which gives slower ranks smaller batches, accepts the loader of the
-    training data; None if the script uses no `DataLoader`."""
+    """Whether `backupsync.ddp.balance` accepts the training loader; None without a `DataLoader`."""
     loader_start: Seconds = 0.0
     """The seconds of the data loading time (`loading`) from `iter(loader)` to the first batch."""
     worker_start: Seconds = 0.0
@@ -155,8 +130,7 @@ class Done(Message, tag="done", frozen=True, kw_only=True):
     """On a GPU, the seconds that the host spent in forward and backward, launching the kernels."""
     forward_line: Short = ""
     backward_line: Short = ""
-    """The script's line at which the rank was sampled most often during backward. `forward_line` is the same
-    for the model's forward."""
+    """The line that was sampled most often during backward, as `forward_line` is for the forward."""
     compilations: Index = 0
     """How many graphs `torch.compile` has compiled since the previous pass."""
     hooks: Index = 0
@@ -170,20 +144,17 @@ class Counts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """How many batches, backward passes and process groups a rank has got through since it started."""
 
     batches: Index = 0
-    """How many batches of training data the rank has fetched from a `DataLoader`."""
     backward_passes: Index = 0
     """The number of backward passes that the rank has begun, including one that has not ended."""
     process_groups: Index = 0
-    """How many process groups the rank has begun to create, including the default group and those that it is
-    not in."""
+    """The process groups that it has begun to create, including the default and those without it."""
 
 
 class Position(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """Where a rank that makes no progress is stuck: its line of code, its stack and its collective."""
 
     line: Short = ""
-    """The line at which the rank is stuck: the innermost one of the user's code or, if there is none, of any
-    code."""
+    """The innermost line of the user's code or, if there is none, of any code."""
     stack: Detail = ""
     in_loader: bool = False
     out_of_data: bool = False
@@ -192,43 +163,32 @@ class Position(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unk
     """The name of the collective in which the stuck rank waits; empty if it waits in none."""
     group: Short = ""
     number: Index | None = None
-    """The sequence number of the collective in which the rank waits, within the process group `group`; None
-    if PyTorch's flight recorder does not have it."""
+    """That collective's sequence number within `group`; None if the flight recorder lacks it."""
     recorded: bool = True
-    """Whether PyTorch's flight recorder has entries for every backend that has started a collective in this
-    rank. If not, an unfinished collective may be missing."""
+    """Whether the flight recorder covers every backend. If not, a collective may be missing."""
     started: Annotated[dict[Short, Index], Meta(max_length=64)] = {}
     """By process group, how many collectives the stuck rank has started."""
     exception: Short = ""
     """The type and the line of an exception that the rank is handling, if any."""
     gpu_phase: Short = ""
-    """The oldest phase of the stuck rank's training step that its GPU has not finished; empty if there is
-    none."""
+    """The oldest phase of the training step that the GPU has not finished, if any."""
     still_seconds: Seconds = 0.0
     """For how long the rank has made no progress, fetched no batch and reached no other line."""
 
 
 class Heartbeat(Message, tag="rank-heartbeat", frozen=True):
-    """A sign of life that each rank sends every second, with its progress.
-
-    Each worker's agent, which launches the ranks, sends it too, but leaves the fields empty.
-    """
+    """A rank's sign of life every second, with its progress. Each agent sends it too, but empty."""
 
     node: Short = ""
     progress: Index = 0
-    """A counter that changes when the rank has communicated or finished a backward pass, so that a hang can
-    be noticed."""
+    """A counter that changes when the rank has communicated or finished a backward pass."""
     position: Position | None = None
     counts: Counts | None = None
-    """The rank's numbers of batches, backward passes and process groups so far; None if they cannot be
-    compared with the other ranks'."""
+    """None if they cannot be compared with the other ranks'."""
 
 
 class Stack(Message, tag="stack", frozen=True):
-    """The aggregator asks a worker's agent where one of its unresponsive ranks is stuck.
-
-    The agent answers with the same message, and sets `position`.
-    """
+    """Asks an agent where an unresponsive rank is stuck. It answers with `position` set."""
 
     rank: Index
     position: Position | None = None
@@ -247,10 +207,7 @@ class Goodbye(Message, tag="goodbye", frozen=True):
 
 
 class SupervisorState(Message, tag="supervisor-state", frozen=True, kw_only=True):
-    """The state of a pod's ranks, from the supervisor process that starts and stops them.
-
-    It is sent every second, and after each change. `SupervisorStatus` explains the fields.
-    """
+    """A supervisor's report, every second and after each change. `SupervisorStatus` explains the fields."""
 
     attempt: Index
     phase: Literal["Running", "Stopping", "Waiting"]
@@ -267,10 +224,7 @@ class RankWelcome(Message, tag="rank-welcome", frozen=True):
 
 
 class Decision(Message, tag="decision", frozen=True):
-    """The aggregator tells a slow DDP rank whether it may leave out (skip) a backward pass.
-
-    This usually answers the rank's question, but a late rank may get the permission without asking.
-    """
+    """Tells a rank whether it may skip a backward pass. A late rank may get it without having asked."""
 
     iteration: Index
     index: Index
@@ -278,10 +232,7 @@ class Decision(Message, tag="decision", frozen=True):
 
 
 class Pace(Message, tag="pace", frozen=True):
-    """Tells a rank whether to ask the aggregator if it may skip a backward pass.
-
-    A rank that is `slow` asks before every one.
-    """
+    """Tells a rank whether it is `slow`, and so must ask before every backward pass if it may skip it."""
 
     slow: bool
     has_backups: bool = False
@@ -289,36 +240,25 @@ class Pace(Message, tag="pace", frozen=True):
 
 
 class Continue(Message, tag="continue", frozen=True):
-    """Tells a pod's supervisor to keep running its ranks, or to keep waiting.
-
-    This withdraws an earlier `StopAfterStep`.
-    """
+    """Tells a supervisor to keep its ranks running or to keep waiting, and withdraws a `StopAfterStep`."""
 
 
 class StartRanks(Message, tag="start-ranks", frozen=True):
-    """Tells a pod's supervisor process to start its DDP ranks. `attempt` rises with each restart."""
+    """Tells a supervisor to start the ranks of `attempt`."""
 
     attempt: Index
     first_pod: Index
-    """The attempt number, which rises with each restart of the DDP ranks, at which the pod of worker 0 was
-    created; later restarts may keep that pod. It is part of that pod's host name, which the other pods need
-    in order to reach it."""
+    """The attempt in which worker 0's pod was created, which is part of its host name."""
 
 
 class StopRanks(Message, tag="stop-ranks", frozen=True):
-    """Tells a pod's supervisor process to stop its DDP ranks as after SIGTERM.
-
-    It kills those that still run after `grace_seconds`.
-    """
+    """Tells a supervisor to stop its ranks as after SIGTERM, and to kill them after `grace_seconds`."""
 
     grace_seconds: Seconds
 
 
 class StopAfterStep(Message, tag="stop-after-step", frozen=True):
-    """Asks worker 0 to stop the ranks of all workers at the end of a training step.
-
-    If no step ends within `seconds`, no rank is stopped.
-    """
+    """Asks worker 0 to stop all ranks at the end of a training step, if one ends within `seconds`."""
 
     request: Index
     seconds: Seconds

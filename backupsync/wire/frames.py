@@ -17,8 +17,7 @@ Buffer = bytes | bytearray | memoryview | mmap
 MAGIC: Final = b"BSYN"
 FRAMING: Final = 2
 MAX_HEADER_BYTES: Final = 16 * 1024 * 1024
-"""The largest size of a message's header, which is everything but its tensor payload. It is large enough for
-the handshake message `Proof`, which lists every tensor of the model."""
+"""The limit for all but a message's payload. It fits a `Proof`, which lists every tensor of the model."""
 _ENVELOPE_BYTES: Final = 1024
 """The bytes that are added to the size limit of a ZeroMQ frame, for the overhead of encryption."""
 
@@ -36,7 +35,6 @@ class Rejected(Exception):  # noqa: N818 -- the protocol's own word
         self.code = code
         self.detail = detail
         self.peer: str | None = None
-        """The peer's display name, if it is known only from the rejected message."""
         super().__init__(f"{code}: {detail}")
 
 
@@ -45,47 +43,32 @@ class FrameError(Rejected):
 
 
 def largest_message(payload_bytes: int, header_bytes: int = MAX_HEADER_BYTES) -> int:
-    """Return the frame size in bytes above which libzmq should drop the peer's connection.
-
-    The arguments are the size limits of a message's two frames: its tensor data, and everything else.
-    """
+    """Return the frame size in bytes above which libzmq should drop the peer's connection."""
     return max(header_bytes, payload_bytes) + _ENVELOPE_BYTES
 
 
 def encode(message: Message, payload: Buffer | None = None) -> list[Buffer]:
-    """Return the ZeroMQ frames to send: the encoded `message`, and the tensor data `payload`, if any.
-
-    The payload is not copied.
-    """
+    """Return the ZeroMQ frames of `message` and of `payload`, which is not copied."""
     header = _PREFIX + _encoder.encode(message)
     return [header] if payload is None else [header, payload]
 
 
 def decode_from_worker(frames: Sequence[Buffer], max_payload: int) -> tuple[FromWorker, Buffer | None]:
-    """Decode a worker's ZeroMQ frames, and return the message and its payload (tensor data) or None.
-
-    Raises FrameError if they are invalid, or the payload exceeds `max_payload` bytes.
-    """
+    """Decode a worker's frames; see `decode`."""
     return decode(frames, max_payload, _from_worker)
 
 
 def decode_from_aggregator(
     frames: Sequence[Buffer], max_payload: int
 ) -> tuple[FromAggregator, Buffer | None]:
-    """Decode an aggregator's ZeroMQ frames, and return the message and its payload (tensor data) or None.
-
-    Raises FrameError if they are invalid, or the payload exceeds `max_payload` bytes.
-    """
+    """Decode an aggregator's frames; see `decode`."""
     return decode(frames, max_payload, FROM_AGGREGATOR)
 
 
 def decode(
     frames: Sequence[Buffer], max_payload: int, decoder: msgspec.msgpack.Decoder[M]
 ) -> tuple[M, Buffer | None]:
-    """Decode ZeroMQ frames with `decoder`, and return the message and its payload (tensor data) or None.
-
-    Raises FrameError if they are invalid, or the payload exceeds `max_payload` bytes.
-    """
+    """Return the message and its payload, if any. Raises FrameError, also above `max_payload` bytes."""
     if not 1 <= len(frames) <= 2:
         raise FrameError(
             RefusalCode.MALFORMED, f"the message has {len(frames)} ZeroMQ frames, but must have 1 or 2"

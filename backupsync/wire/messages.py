@@ -16,21 +16,18 @@ from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES
 
 PROTOCOL: Final = 24
-"""The version of the messages between all processes of a job: the aggregator, workers, shards and DDP ranks.
-Any change of a message needs a new one."""
+"""The version of the messages between all processes of a job. Any change of a message needs a new one."""
 
 MAX_STREAM_STATE_BYTES: Final = 1 << 20
 MAX_THREADS: Final = 16
 WEIGHTS_CHUNK_BYTES: Final = 2 * 1024 * 1024
 MAX_PROGRAM_FILES: Final = 4096
 LOCAL_PARAMETERS: Final = "<frozen parameters in order>"
-"""The pseudo file name under which a `ProgramDigests` message reports the hash of the frozen parameters that
-every worker loads itself. Checkpoints store it, so it must not change."""
+"""The name of the local frozen parameters in `ProgramDigests`. It is stored, and must not change."""
 LOCAL_PARAMETER_SUMS: Final = "<frozen parameters>"
 """The same for a hash that ignores the order of their values, which is all that older checkpoints have."""
 EXAMPLE_LENGTHS: Final = "<example lengths>"
-"""The pseudo file name under which a `ProgramDigests` message reports the hash of the example lengths that a
-worker uses for `groupByLength`."""
+"""The name of the example lengths for `groupByLength` in `ProgramDigests`."""
 AFTER_LOOP: Final = "after-loop"
 """The `phase` that a worker's heartbeat reports once its script has left the training loop."""
 
@@ -66,8 +63,7 @@ class RefusalCode(StrEnum):
     NOT_A_MEMBER = "not-a-member"
     """The worker is not on the job's list of workers: it was replaced, scaled away or never assigned."""
     DUPLICATE = "duplicate"
-    """Another live process has already joined as this worker: with the same rank and the same attempt number.
-    A replacement would have a higher attempt number."""
+    """Another live process has already joined with the same rank and attempt."""
     SCHEMA = "schema"
     """The peer's model has different tensors than the job's."""
     PROGRAM = "program"
@@ -75,8 +71,7 @@ class RefusalCode(StrEnum):
     NOT_JOINED = "not-joined"
     """The peer sent a message before it had completed the handshake with which it joins the job."""
     UNSUPPORTED = "unsupported"
-    """The aggregator refuses a worker that it cannot train with, as when the model has no trainable
-    parameters or is too large."""
+    """The aggregator cannot train the model, as when it has no trainable parameters or is too large."""
 
 
 class Outcome(StrEnum):
@@ -95,11 +90,9 @@ class Reason(StrEnum):
     ABANDONED = "abandoned"
     """The worker stopped computing the gradient, because it was already late or the program left its loop."""
     STALE = "stale"
-    """In mode Async, the gradient was computed on parameters that are more than `maxStaleness` updates
-    old."""
+    """In mode Async, the gradient's parameters are more than `maxStaleness` updates old."""
     NOT_LIVE = "not-live"
-    """The worker stopped being a member of the job, as when it is replaced or lost, before it had delivered
-    the whole gradient."""
+    """The worker was replaced or lost before it had delivered the whole gradient."""
     DUPLICATE_RANK = "duplicate-rank"
     """A gradient from this rank was already accepted in this iteration."""
     UNASKED = "unasked"
@@ -119,8 +112,7 @@ class Region(Struct, frozen=True, forbid_unknown_fields=True):
 
     path: Short
     number: Index
-    """An id of the shared memory that is unique within the creating process, unlike `path`, which may be
-    reused."""
+    """An id that is unique within the creating process, unlike `path`, which may be reused."""
     size: Index
 
 
@@ -177,8 +169,7 @@ class Hello(Message, tag="hello", frozen=True):
     start: Index
     """The number of times that this worker has been restarted in place, without getting a new pod."""
     incarnation: Nonce
-    """A random value that identifies the worker's process, to distinguish a reconnect from a second
-    process."""
+    """A random value that identifies the process, to tell a reconnect from a second process."""
     protocol: int
     schema_hash: Digest
     nonce: Nonce
@@ -213,19 +204,13 @@ class Proof(Message, tag="proof", frozen=True):
 
 
 class FetchWeights(Message, tag="fetch-weights", frozen=True):
-    """A worker asks for the job's starting weights, without joining the job.
-
-    This answers the aggregator's challenge, and `mac` proves that the worker has the job's key.
-    """
+    """Answers the challenge with a proof of the job's key, and asks for the weights without joining."""
 
     mac: Mac
 
 
 class ProgramDigests(Message, tag="program-digests", frozen=True):
-    """A worker reports the SHA-256 of the files of the user's program that it runs.
-
-    Files that it has already reported on this connection are left out.
-    """
+    """The SHA-256 of the program's files that a worker runs, and has not reported on this connection."""
 
     files: Annotated[dict[Short, Digest | None], Meta(max_length=MAX_PROGRAM_FILES)]
     """The digests by name. None stands for a file that the program has written, which no worker compares."""
@@ -238,11 +223,7 @@ class DescribeOptimizer(Message, tag="describe-optimizer", frozen=True):
 
 
 class Initial(Message, tag="initial", frozen=True):
-    """A chunk of a worker's initial model, for a job that has no parameters yet.
-
-    The payload is the bytes from `offset` of the flat array that `section` names: the trainable tensors and
-    buffers (`moving`), or the `frozen` tensors.
-    """
+    """A chunk of a worker's initial model for a new job, with the bytes from `offset` of `section`."""
 
     section: Literal["moving", "frozen"]
     offset: Index
@@ -252,8 +233,7 @@ class InitialDone(Message, tag="initial-done", frozen=True):
     """The worker has sent every chunk of its initial model, from which the job starts."""
 
     digest: Digest
-    """SHA-256 of the initial model as it was sent: the trainable tensors and buffers, followed by the frozen
-    tensors."""
+    """The SHA-256 of the sections `moving` and `frozen`, as they were sent."""
     batches_per_epoch: Index | None
     """Mini-batches per epoch; None if the dataset has no length."""
 
@@ -267,46 +247,33 @@ class Ready(Message, tag="ready", frozen=True):
     maps: bool = False
     """Whether the worker can map the aggregator's memory, so parameters need not be sent."""
     frozen: Digest | UnsetType = UNSET
-    """SHA-256 of the frozen parameters as the worker's own program has built them. If they equal the job's,
-    they need not be sent to the worker."""
+    """The SHA-256 of its own frozen parameters. If they equal the job's, they need not be sent."""
     dataset_length: Index | UnsetType | None = UNSET
     """The number of examples in the worker's dataset; None for a stream, and omitted without a dataset."""
     mobility: Mobility | UnsetType = UNSET
-    """If the worker reads its own shard of a streamed dataset, whether it can also read other workers' shards
-    (`movable`), or why not. `samples` means that all data shards are the same stream."""
+    """Set if the worker reads a data shard. `samples` means that all data shards are the same stream."""
     stream_changed: bool | None = None
-    """Whether the stream surely begins with other examples than in `Welcome.stream_start`; None if the worker
-    has not compared them."""
+    """Whether the stream surely begins otherwise than `Welcome.stream_start`; None if not compared."""
 
 
 class ParameterOrder(Message, tag="parameter-order", frozen=True):
-    """A worker asks to be sent the parameters in the order given by `offsets`.
-
-    It asks the aggregator or a shard of the parameter server. The order applies to the trainable tensors and
-    buffers (the `moving` section).
-    """
+    """Asks the aggregator or a shard to send the section `moving` in the order of `offsets`."""
 
     total: Index
-    """The size in bytes of the flat parameters for which the requested sending order is meant. The order is
-    ignored if their size differs."""
+    """The size in bytes of the section for which the order is meant. For any other, it is ignored."""
     offsets: Annotated[tuple[Index, ...], Meta(max_length=100_000)]
-    """The byte offsets of the ranges of the flat parameters, in the order in which to send them. Each range
-    ends at the next higher offset."""
+    """The byte offsets of the ranges to send. Each range ends at the next higher offset."""
 
 
 class Progress(Message, tag="progress", frozen=True):
-    """A worker reports that it has loaded its mini-batch, or when it expects to finish.
-
-    If the manifest sets `adaptiveWait`, the aggregator uses this to decide whether to wait for the gradient.
-    """
+    """For `adaptiveWait`, reports that a worker has loaded its mini-batch, or when it expects to finish."""
 
     iteration: Index
     ticket: Index
     size: Index = 0
     """The number of tensor elements in the mini-batch; 0 if unknown."""
     remaining: Annotated[float, Meta(ge=0, le=1e9)] | None = None
-    """The expected seconds until the worker has delivered its gradient; None when the mini-batch has just
-    been loaded."""
+    """The expected seconds until the gradient is delivered; None when the batch has just been loaded."""
 
 
 class CatchingUp(Message, tag="catching-up", frozen=True):
@@ -320,8 +287,7 @@ class StreamStart(Message, tag="stream-start", frozen=True):
     """The hashes of a stream's first examples. A worker sends it again as it reads more of them."""
 
     digests: Annotated[bytes, Meta(max_length=COMPARED_EXAMPLES * DIGEST_BYTES)]
-    """One hash after the other. It is empty if the examples depend on training, or if the script has switched
-    its dataset."""
+    """One hash after the other; empty if the examples depend on training, or the dataset was switched."""
     shard: DataShard | None = None
     """The data shard that begins with these examples; None for a stream that all workers share."""
     extent: StartExtent = "growing"
@@ -340,27 +306,21 @@ class StreamState(Message, tag="stream-state", frozen=True):
     is_shard: bool
     """Whether the state is that of a data shard, and not of a stream that all workers share."""
     shard: DataShard | UnsetType = UNSET
-    """The shard of the streamed dataset whose saved state this message carries; if omitted, the one whose
-    index is the worker's rank."""
+    """If it is omitted, the data shard's index is the worker's rank."""
 
 
 class ShardRestored(Message, tag="shard-restored", frozen=True):
-    """The worker has restored a shard of a streamed dataset from a saved state.
-
-    It does so to continue reading there, or only to test whether restoring is exact.
-    """
+    """The worker has restored a data shard from a saved state, to continue there or only as a test."""
 
     shard: DataShard
     is_exact: bool
-    """Whether the shard of the dataset, once restored from its saved state, yielded the same examples as it
-    originally did from there."""
+    """Whether it then yielded the same examples as it originally did from there."""
 
 
 class ShardRead(Message, tag="shard-read", frozen=True):
-    """Reports how far a worker has read its own shard of a streamed dataset.
+    """Says that the worker's data shard continues at `position` once `ticket` is applied.
 
-    If the gradient of the job's mini-batch with index `ticket` is applied, the shard continues at its own
-    mini-batch `position`. The message is sent only if the assignment did not say which mini-batch to read.
+    The message is sent only if the assignment did not say which mini-batch to read.
     """
 
     ticket: Index
@@ -450,13 +410,11 @@ class Timing(Struct, frozen=True, forbid_unknown_fields=True):
     push: float = 0.0
     cpu: float = 0.0
     run_queue: float = 0.0
-    """The seconds for which the worker was runnable, but waiting for a CPU (/proc/self/schedstat); 0 where
-    unknown."""
+    """How long it was runnable, but waiting for a CPU (/proc/self/schedstat); 0 where unknown."""
     throttled: float = 0.0
     """The seconds for which the worker was throttled by its CPU limit (CFS quota); 0 where unknown."""
     injected: float = 0.0
-    """In a test that slows workers down artificially, the total seconds to which this step was stretched; 0
-    otherwise."""
+    """The seconds to which straggler injection has stretched this step; 0 without that."""
 
 
 class Commit(Message, tag="commit", frozen=True):
@@ -482,32 +440,23 @@ class Commit(Message, tag="commit", frozen=True):
     timing: Timing = Timing()
     metrics: Annotated[dict[Short, float], Meta(max_length=64)] = {}
     written: bool = False
-    """Whether the gradient was written to the shared memory that the aggregator offered in its WELCOME
-    message, instead of being sent in chunks."""
+    """Whether the gradient is in the shared memory of `Welcome.gradient`, and was not sent in chunks."""
     returns: bool = False
-    """Whether the worker has stopped reading the parameters in the aggregator's shared memory, so that the
-    aggregator may reuse that memory."""
+    """Whether the worker has stopped reading the shared parameters, so that their memory can be reused."""
     ready: bool = False
-    """Whether this message also asks for the next mini-batch, as a READY message from a worker that has this
-    iteration's parameters would."""
+    """Whether this also asks for the next mini-batch, like a `Ready` that holds this iteration."""
     weight: float | UnsetType = UNSET
-    """The gradient's weight in the average, such as its number of labelled tokens. If it is omitted,
-    `examples` is the weight."""
+    """The gradient's weight in the mean, such as its labelled tokens. It defaults to `examples`."""
     apart: bool = False
-    """Whether the model's buffers were delivered outside this message: in BUFFERS messages, or after the
-    gradient in shared memory."""
+    """Whether the buffers came in `Buffers` messages, or after the gradient in shared memory."""
     metric_weights: Annotated[dict[Short, float], Meta(max_length=64)] = {}
-    """The averaging weights of those `metrics` that belong to the previous gradient, but were logged after it
-    was sent. The other metrics get this gradient's weight."""
+    """The weights of those `metrics` that belong to the previous gradient, but were logged after it."""
     threads: ThreadLoads = ()
-    """How busy the threads are that the user's program runs beside training, the busiest first. Idle ones are
-    left out."""
+    """The program's other threads that are not idle, the busiest first."""
     keyed: bool = False
-    """Whether the gradient's examples were shuffled by the keyed permutation for very large datasets, which
-    needs no list of all indices."""
+    """Whether the examples were shuffled by the keyed permutation."""
     example_size: Annotated[float, Meta(gt=0, le=2**62)] | UnsetType = UNSET
-    """The size of one example with its padding: the mini-batch's tensor elements per example, or with
-    `groupByLength` its greatest length."""
+    """A padded example's tensor elements or, with `groupByLength`, the mini-batch's greatest length."""
     own_data: bool = False
     """Whether the script has read the data itself, so that the ticket does not say which examples it had."""
     scheduled: GroupValues = ()
@@ -515,10 +464,7 @@ class Commit(Message, tag="commit", frozen=True):
 
 
 class Buffers(Message, tag="buffers", frozen=True):
-    """A chunk of the model's buffers that go with a gradient (payload: their bytes from `offset`).
-
-    It is sent before the COMMIT message if the buffers are too large for that.
-    """
+    """The bytes from `offset` of a gradient's buffers, if they are too large for its `Commit`."""
 
     iteration: Index
     ticket: Index
@@ -532,11 +478,7 @@ class AddedBuffer(Message, tag="added-buffer", frozen=True):
 
 
 class Roles(Message, tag="roles", frozen=True):
-    """A worker announces that some tensors have a new role or shape, as after unfreezing a parameter.
-
-    The new layout applies from this mini-batch (`ticket`) on, whose gradient is sent in chunks and not
-    through shared memory.
-    """
+    """Announces new roles or shapes of tensors from `ticket` on, whose gradient is sent in chunks."""
 
     iteration: Index
     ticket: Index
@@ -544,26 +486,21 @@ class Roles(Message, tag="roles", frozen=True):
 
 
 class Abandoned(Message, tag="abandoned", frozen=True):
-    """The worker gave up a mini-batch without delivering its gradient.
-
-    For example, it was too late, could not read the mini-batch, or asks to compute it again (`repeat`).
-    """
+    """The worker gave up a mini-batch, as when it was too late or could not read it."""
 
     iteration: Index
     ticket: Index
     timing: Timing = Timing()
     unreadable: Detail | UnsetType = UNSET
-    """The error that the dataset raised, if that is why the worker gave up the mini-batch. It can also say
-    that the program skipped the mini-batch (`SKIPPED_BATCH`), or fails on a short one (`SHORT_BATCH`)."""
+    """The dataset's error if that is the reason, or `SKIPPED_BATCH` or `SHORT_BATCH`."""
     repeat: bool = False
-    """Whether the worker asks for the same mini-batch again, to compute it with a smaller loss scale, or
-    without overlapping forward with the arrival of the parameters."""
+    """Whether it asks for the mini-batch again, for a smaller loss scale or without overlap."""
     position: Index | None = None
     """If one example is `unreadable`, its position in the shuffled order, counted as in `Assign.ranges`."""
 
 
 class Exhausted(Message, tag="exhausted", frozen=True):
-    """The worker's data has run out: it has no mini-batch with the index `ticket`, or any later one."""
+    """The worker's data has run out: it has no mini-batch for `ticket`, or any later one."""
 
     iteration: Index
     ticket: Index
@@ -573,8 +510,7 @@ class Exhausted(Message, tag="exhausted", frozen=True):
 _AFTER_EXCEPTION_NAME: Final = ": "
 _AFTER_EXAMPLE: Final = " raised "
 SHORT_BATCH: Final = "the program fails in an epoch's short last mini-batch"
-"""The start of the error text in `Abandoned.unreadable` if the program fails because an epoch's last
-mini-batch is smaller than the others."""
+"""Starts `Abandoned.unreadable` if the program fails because an epoch's last mini-batch is smaller."""
 SKIPPED_BATCH: Final = "its loss was None"
 """The text in `Abandoned.unreadable` for a mini-batch that the program has skipped on purpose."""
 EVALUATION_ABORTED: Final = "aborted"
@@ -594,14 +530,10 @@ class Evaluated(Message, tag="evaluated", frozen=True):
 
 
 class Finished(Message, tag="finished", frozen=True):
-    """A worker asks the aggregator to end the job successfully, on behalf of the user's program.
-
-    The worker repeats this until it is told to exit (LEAVE).
-    """
+    """Asks to end the job successfully, on behalf of the program. It is repeated until a `Leave`."""
 
     iteration: Index
-    """The iteration of the latest parameters that the user's program had seen when it asked to end the
-    job."""
+    """The iteration of the latest parameters that the program had seen."""
     why: Detail
 
 
@@ -609,16 +541,12 @@ class Noticed(Message, tag="noticed", frozen=True):
     """A worker's warning about the user's program. With the reason WrongData, it fails the job."""
 
     reason: Short
-    """The warning's reason, in CamelCase."""
     fact: Detail
     remedy: Detail
 
 
 class Note(Message, tag="note", frozen=True):
-    """A warning from a worker's process that has not joined the job.
-
-    It is sent on a connection of its own, as the answer to the aggregator's challenge.
-    """
+    """A warning from a process that has not joined, as the answer to a challenge on its own connection."""
 
     mac: Mac
     reason: Short
@@ -632,8 +560,7 @@ class Heartbeat(Message, tag="heartbeat", frozen=True):
     """A worker's periodic message that tells the aggregator that it is alive, and what it is doing."""
 
     progress: Index
-    """A counter that increases whenever the training thread finishes a gradient bucket, a micro-batch or a
-    wait, so that a hang can be noticed."""
+    """A counter of finished gradient buckets, micro-batches and waits, so that a hang can be noticed."""
     phase: Short
     """What the worker is doing: starting, waiting, data, compute, push, evaluate or after-loop."""
 
@@ -645,10 +572,7 @@ class Goodbye(Message, tag="goodbye", frozen=True):
 
 
 class ShardUnreachable(Message, tag="shard-unreachable", frozen=True):
-    """The worker cannot reach one of the parameter server's shards.
-
-    It has given up its mini-batch, and waits for a SHARDS message with new addresses.
-    """
+    """The worker cannot reach a shard. It has given up its mini-batch, and waits for new `Shards`."""
 
     connection: Index
     shard: Index
@@ -676,25 +600,19 @@ class Welcome(Message, tag="welcome", frozen=True):
     gradient: Region | None = None
     """Shared memory to which a worker on the same host may write its gradients, if any."""
     stream_start: StreamStart | None = None
-    """How the stream, or this rank's data shard, began before the job resumed, if that is yet to be
-    checked."""
+    """How the stream or this rank's data shard began before the resume, if that is yet to be checked."""
 
 
 class WeightsHeader(Message, tag="weights", frozen=True):
-    """The aggregator lists the tensors of the job's starting weights, whose bytes follow in chunks.
-
-    This answers a worker's FETCH-WEIGHTS.
-    """
+    """Answers `FetchWeights` with the list of the starting weights, whose bytes follow in chunks."""
 
     mac: Mac
     source: Detail = ""
     """The file or checkpoint that the job's starting weights were read from."""
     tensors: Annotated[tuple[TensorEntry, ...], Meta(max_length=100_000)] = ()
-    """The tensors of the starting weights, named by their keys in the file; empty if the aggregator has no
-    starting weights."""
+    """They are named by their keys in the file. It is empty if there are no starting weights."""
     metadata: str | None = None
-    """The `_metadata` of the starting weights' `state_dict`, as JSON. If it is None, the worker uses that of
-    its own model."""
+    """The `_metadata` of the `state_dict`, as JSON. If it is None, the worker uses its own model's."""
     frozen_digests: Annotated[dict[Short, Short], Meta(max_length=2)] = {}
     """The hex digests of the frozen parameters that the starting weights were trained with and leave out, by
     their names in `ProgramDigests`. Empty once the job has begun."""
@@ -717,11 +635,7 @@ class Refused(Message, tag="refused", frozen=True):
 
 
 class Parameters(Message, tag="parameters", frozen=True):
-    """A chunk of the parameters for a worker.
-
-    The payload is the bytes from `offset` of the flat array that `section` names: the trainable tensors and
-    buffers (`moving`), the `frozen` tensors, or the parameters' moving average (`ema`).
-    """
+    """A chunk of the parameters for a worker, with the bytes from `offset` of `section`."""
 
     epoch: Index
     iteration: Index
@@ -732,12 +646,11 @@ class Parameters(Message, tag="parameters", frozen=True):
     memory: Region | None = None
     """Shared memory that holds the whole flat array of parameters (`section`), in place of a payload."""
     form: Literal["change", "bfloat16", "own"] | UnsetType = UNSET
-    """How the payload is encoded, if it is not the plain values. `change`: it is an Int8 delta from the
-    previous iteration. `own`: there is no payload, because the worker's frozen parameters equal the job's.
-    `bfloat16`: it is a bfloat16 delta."""
+    """`change` is an Int8 delta from the previous iteration, and `bfloat16` a bfloat16 delta. With `own`
+    there is no payload, because the worker's frozen parameters equal the job's.
+    """
     index: Index | UnsetType = UNSET
-    """The number of this chunk within its flat array of parameters (`section`), from 0. It is set if the
-    worker has asked for its own order of the chunks with PARAMETER-ORDER."""
+    """The chunk's number within `section`, from 0, if the worker has sent a `ParameterOrder`."""
 
 
 class Layout(Message, tag="layout", frozen=True):
@@ -745,63 +658,48 @@ class Layout(Message, tag="layout", frozen=True):
 
     schema: Annotated[tuple[TensorEntry, ...], Meta(max_length=100_000)]
     gradient: Region | None = None
-    """The shared memory to which the worker writes its gradients from now on, in place of the one that it got
-    when it joined; None if it must send them in messages."""
+    """The worker's new shared memory for gradients; None if it must send them in messages."""
 
 
 class Shards(Message, tag="shards", frozen=True):
-    """Tells a worker which shards of the parameter server to connect to.
-
-    They replace any earlier shards, and the parameters that the worker has received from those.
-    """
+    """Tells a worker its shards, which replace any earlier ones and the parameters from those."""
 
     connection: Index
-    """The id that the worker presents to every shard of the parameter server when it connects."""
+    """The id that the worker presents to every shard when it connects."""
     addresses: tuple[tuple[Short, Nonce], ...]
-    """For each shard of the parameter server, its endpoint and the nonce to include in the HMAC when
-    connecting to it."""
+    """Each shard's endpoint, and the nonce to include in the HMAC when connecting to it."""
     owners: dict[Short, tuple[Index, ...]]
-    """By parameter name, the indices of the parameter server's shards that hold its slices (see
-    `backupsync.wire.partition`)."""
+    """By parameter name, the shards that hold its slices; see `backupsync.wire.partition`."""
 
 
 class ShardMoved(Message, tag="shard-moved", frozen=True):
-    """Tells a worker that a portion of the parameters has moved to another shard of the parameter server.
-
-    The worker connects to that shard with the connection id that it already has.
-    """
+    """Tells a worker that a part has moved to another shard, which accepts its present connection id."""
 
     shard: Index
     address: tuple[Short, Nonce]
     serial: Index | None = None
-    """After another shard of the parameter server has taken over, the serial number of the gradient whose
-    chunks the worker must send again to that shard; None if there is none."""
+    """The gradient, if any, whose chunks the worker must send again to that shard."""
 
 
 class DataShardReads(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Which mini-batches of a sharded, streamed dataset a worker reads for one gradient."""
 
     batches: dict[Index, DataShardBatch]
-    """For each assigned ticket (a mini-batch's index in the job), the data shard and the mini-batch in it to
-    read."""
+    """For each assigned ticket, the data shard and the mini-batch in it to read."""
     following: tuple[DataShardBatch, ...] = ()
     """The mini-batches that the worker should prefetch after the assigned ones."""
     held: tuple[DataShard, ...] | None = None
-    """The shards of the streamed dataset that the worker should keep open; None to keep all that it has
-    opened."""
+    """The data shards that the worker should keep open; None to keep all that it has opened."""
     states: dict[Index, bytes] = {}
-    """By ticket (a mini-batch's index in the job), a saved state of its data shard from before that
-    mini-batch. It is sent until the worker has delivered a gradient from that data shard."""
+    """By ticket, an earlier state of its data shard, until the worker has delivered a gradient from it."""
     trial: bytes | None = None
-    """A saved `state_dict` of the dataset shard from which the first assigned mini-batch comes, or None. The
-    worker restores it only as a test, and reports whether the shard then yields the same examples as it did
-    after the state was saved."""
+    """A state of the first ticket's data shard, which the worker restores only to test and report on it."""
     passes: Index | None = None
     """How many passes over its data shards the worker may have begun; None for as many as the job has."""
 
 
 class Assign(Message, tag="assign", frozen=True):
-    """Tells a worker to compute, on this iteration's parameters, the mini-batch whose index is `ticket`."""
+    """Tells a worker to compute the mini-batch `ticket` on this iteration's parameters."""
 
     epoch: Index
     iteration: Index
@@ -809,32 +707,23 @@ class Assign(Message, tag="assign", frozen=True):
     next_tickets: tuple[Index, ...]
     """The tickets that the worker will probably get next, in order, as a hint for prefetching."""
     to_the_end: bool
-    """Whether the worker must finish computing even if its gradient is already too late, so that its full
-    compute time is measured."""
+    """Whether the worker must finish even if it is too late, so that its full time is measured."""
     rates: tuple[Keywords, ...] | UnsetType = UNSET
-    """If workers take several optimizer steps locally (`localSteps`), the settings of each parameter group,
-    such as `lr`, for each of those steps."""
+    """With local steps, the settings of each parameter group, such as `lr`, for each of those steps."""
     serial: Index | UnsetType = UNSET
-    """With a sharded parameter server, the number that identifies this gradient in the worker's messages to
-    the shards."""
+    """With shards, the number that identifies this gradient in the worker's messages to them."""
     ranges: dict[Index, tuple[tuple[Index, Index], ...]] | UnsetType = UNSET
-    """By ticket (a mini-batch's index), the [start, stop) ranges of shuffled examples that make up the
-    mini-batch, where they do not follow from its index and the batch size. That applies to `ticket` and
-    `next_tickets` if a resume has regrouped the examples or one is unreadable, and to each of `batches` that
-    is not a whole mini-batch."""
+    """By ticket, the [start, stop) ranges of shuffled examples, where they do not follow from it. That is so
+    if a resume has regrouped the examples or one is unreadable, and for a part of a mini-batch in `batches`.
+    """
     batches: Annotated[tuple[Index, ...], Meta(min_length=1)] | UnsetType = UNSET
-    """The indices of the mini-batches to accumulate into one gradient, of which `ticket` is the first. It is
-    set while this worker covers for missing workers."""
+    """While the worker covers for missing ones, the tickets of this gradient, beginning with `ticket`."""
     order: OrderKind = "list"
-    """How to shuffle a map-style dataset. `list`: shuffle a list of all indices. `keyed`:
-    compute each index with a pseudorandom permutation, which needs no such list. `by-size`: use `keyed` only
-    for a very large dataset."""
+    """How to shuffle a map-style dataset."""
     stream_state: bytes | UnsetType = UNSET
-    """A saved state of the streamed dataset, from which a new worker can start reading, because it precedes
-    all unfinished mini-batches. It is sent until the worker has delivered its first gradient."""
+    """A state of the stream from before all unfinished tickets, until the worker's first gradient."""
     data_shards: DataShardReads | UnsetType = UNSET
-    """For a streamed dataset with shards, which mini-batches of which shards to read. It replaces
-    `stream_state`."""
+    """For a sharded stream, what to read. It replaces `stream_state`."""
     grouping: LengthGrouping | UnsetType = UNSET
     """With `groupByLength`, how the shuffled examples are cut into windows that are each sorted by length."""
     progress: Share | None = None
@@ -848,8 +737,7 @@ class Verdict(Message, tag="verdict", frozen=True):
     ticket: Index
     outcome: Outcome
     place: Index | None = None
-    """The position of an accepted gradient among those of its iteration, in order of acceptance, from 0; None
-    if it was not accepted."""
+    """An accepted gradient's position among those of its iteration, from 0."""
     reason: Reason | None = None
 
 
@@ -860,10 +748,7 @@ class Stale(Message, tag="stale", frozen=True):
 
 
 class Evaluate(Message, tag="evaluate", frozen=True):
-    """Tells a worker to evaluate the model on a copy of the parameters that were just sent.
-
-    These are their moving average if `averaged` is set, and else the current parameters.
-    """
+    """Tells a worker to evaluate the parameters that were just sent, or their average if `averaged`."""
 
     iteration: Index
     averaged: bool
@@ -878,16 +763,12 @@ class AbortEvaluation(Message, tag="abort-evaluation", frozen=True):
 
 
 class Leave(Message, tag="leave", frozen=True):
-    """Tells a worker to exit, because the job has ended or is suspended, or the worker must go.
-
-    That is so if it is replaced, restarted or scaled away.
-    """
+    """Tells a worker to exit, as the job has ended or is suspended, or it is replaced or scaled away."""
 
     why: Literal["succeeded", "failed", "suspended", "fenced", "restart", "scaled"]
     detail: Detail = ""
     result: Index | UnsetType = UNSET
-    """The iteration of the final parameters, if they were sent just before this message because the program
-    uses them after training."""
+    """The iteration of the final parameters, if they were just sent for the program to use."""
 
 
 FromWorker = (
@@ -949,10 +830,7 @@ def exception_reason(error: BaseException) -> str:
 
 
 def unreadable_reason(error: BaseException, index: int | None) -> str:
-    """Return the text with which a worker reports that reading a mini-batch raised `error`.
-
-    If `index` is given, the text names `dataset[index]` as the source.
-    """
+    """Return the text that reports `error`, with `dataset[index]` as its source if that is known."""
     source = "" if index is None else f"dataset[{index}]{_AFTER_EXAMPLE}"
     return f"{source}{exception_reason(error)}"
 

@@ -22,28 +22,22 @@ Owners = Mapping[str, Sequence[int]]
 """By parameter name, the parameter server shards that hold the consecutive slices of the flattened tensor."""
 
 _VECTOR: Final = 16
-"""The widest SIMD vector, in elements. When a tensor is cut up between shards, its slices start at multiples
-of this, so that their arithmetic rounds like that of the whole tensor."""
+"""Slices start at multiples of the widest SIMD vector, so that they round like the whole tensor."""
 _SMALLEST_SLICE: Final = 4096
-"""The fewest elements in a slice when a tensor is cut up between shards. A small model may have smaller
-slices."""
+"""The fewest elements in a slice, unless the model is small."""
 _SLICES_PER_PART: Final = 64
-"""In a small model, a tensor's slices may be this many times smaller than one shard's portion of the model,
-so that the shards get even portions."""
+"""In a small model, slices may be this many times smaller than a part, so that the parts are even."""
 _SLICES_PER_TENSOR: Final = 8
-"""When a group of tensors is spread over the shards together, each tensor is cut into at least this many
-slices on average, so that it still uses several shards' network links."""
+"""The least mean number of slices in a group, so that each tensor still uses several shards' links."""
 FEWEST_SHARDS_FOR_GROUPS: Final = 2 * _SLICES_PER_TENSOR
 _GROUPS_PER_MODEL: Final = 6
-"""A group of tensors that is spread over the shards together holds at most the model's size divided by this.
-The group that backward finishes last can only be sent afterwards, so it must be a small part of each shard's
-traffic."""
+"""A group is at most the model's size divided by this. The last one can only be sent after backward, so it
+must be a small part of each shard's traffic.
+"""
 _LARGEST_GROUP_SLICE: Final = 1 << 20
-"""The most elements per shard in a group of tensors that is spread over the shards together. In float32 they
-fill one message of the default size, so larger slices would hardly save any messages."""
+"""In float32 this fills one message of the default size, so larger slices would hardly save any."""
 _SIMILAR_SIZES: Final = 8
-"""The largest ratio between the sizes of tensors that are spread over the shards as one group. A smaller
-tensor would take up a shard for a tiny slice."""
+"""The largest ratio of sizes within a group. A smaller tensor would take up a shard for a tiny slice."""
 
 
 class Slice(NamedTuple):
@@ -69,16 +63,11 @@ class GradientPart(NamedTuple):
     offset: int
     """The index in the shard's own flat gradient at which these elements begin. They are contiguous there."""
     ranges: list[tuple[int, int]]
-    """The (start, stop) ranges that this shard's elements have in the whole model's flat gradient, one per
-    tensor."""
+    """Their (start, stop) ranges in the whole model's flat gradient, one per tensor."""
 
 
 def assign_owners(schema: Schema, shards: int, can_slice: Callable[[TensorEntry], bool]) -> Owners:
-    """Divide a model's parameters evenly between parameter server shards, and return each one's shards.
-
-    A tensor is cut up between several shards only if `can_slice` allows it. With many shards, similar
-    tensors are spread over the shards together, which saves messages.
-    """
+    """Divide the parameters evenly between shards, cutting up only those that `can_slice` allows."""
     parameters = [entry for entry in schema.entries if entry.role != "buffer"]
     total = sum(map(elements, parameters))
     smallest = min(max(total // (_SLICES_PER_PART * shards), _VECTOR), _SMALLEST_SLICE)
@@ -105,15 +94,12 @@ def _by_similar_size(entries: Sequence[TensorEntry]) -> Iterator[list[TensorEntr
 
 
 def _groups(entries: Sequence[TensorEntry], shards: int, model_elements: int) -> Iterator[list[TensorEntry]]:
-    """Yield groups of neighbouring tensors, each of which is spread over all shards together.
-
-    A group is limited to a fraction of `model_elements`, the size of the whole model. The groups are filled
-    in the order of backward, so the model's first tensors form the last and smallest. That group has more
-    slices per tensor, which shortens the wait after backward and before forward.
-    """
+    """Yield groups of neighbouring tensors, each of which is spread over all shards together."""
     most_tensors = shards // _SLICES_PER_TENSOR
     most_elements = min(model_elements // _GROUPS_PER_MODEL, shards * _LARGEST_GROUP_SLICE)
     group: list[TensorEntry] = []
+    # The first tensors form the last and smallest group. Its finer slices shorten the wait after backward and
+    # before forward.
     for entry in reversed(entries):
         is_full = len(group) >= most_tensors or sum(map(elements, (*group, entry))) > most_elements
         if group and is_full:
@@ -124,10 +110,7 @@ def _groups(entries: Sequence[TensorEntry], shards: int, model_elements: int) ->
 
 
 def _assign_groups(groups: Sequence[Sequence[TensorEntry]], shards: int) -> dict[str, tuple[int, ...]]:
-    """Return the shards that hold each tensor, such that every shard has one slice of each group.
-
-    The larger slices go to the less loaded shards.
-    """
+    """Give every shard one slice of each group, and the larger slices to the less loaded shards."""
     loads = [0] * shards
     owners = dict[str, tuple[int, ...]]()
     for group in groups:
@@ -140,10 +123,7 @@ def _assign_groups(groups: Sequence[Sequence[TensorEntry]], shards: int) -> dict
 
 
 def _slice_counts(group: Sequence[TensorEntry], shards: int) -> dict[str, int]:
-    """Return into how many slices each tensor of a group is cut, for a total of one slice per shard.
-
-    The counts make the largest slice as small as possible.
-    """
+    """Return each tensor's number of slices, one per shard in all, with the largest as small as possible."""
     counts = {entry.name: 1 for entry in group}
     for _ in range(shards - len(group)):
         with_largest_slices = max(group, key=lambda entry: elements(entry) / counts[entry.name])
@@ -154,11 +134,7 @@ def _slice_counts(group: Sequence[TensorEntry], shards: int) -> dict[str, int]:
 def _assign_singly(
     entries: Sequence[TensorEntry], shards: int, can_slice: Callable[[TensorEntry], bool], smallest_slice: int
 ) -> dict[str, tuple[int, ...]]:
-    """Return the shards that hold each tensor, giving each one to those with the fewest elements so far.
-
-    Tensors that cannot be sliced go first, and within each kind the largest. The others are cut into slices
-    of at least `smallest_slice` elements, up to one per shard.
-    """
+    """Give each tensor to the least loaded shards, first those that cannot be sliced and the largest."""
     loads = [0] * shards
     owners = dict[str, tuple[int, ...]]()
     for entry in sorted(entries, key=lambda entry: (can_slice(entry), -elements(entry))):
@@ -222,11 +198,7 @@ class Partition:
         ]
 
     def pieces(self, section: Section) -> list[Piece]:
-        """Return the shards' byte ranges that, joined in order, give the model's flat parameters.
-
-        `section` selects the trainable (`moving`) or the frozen ones. The buffers at the end of `moving` are
-        left out, because no shard holds them.
-        """
+        """Return the shards' byte ranges that, joined in order, give `section` without its buffers."""
         pieces = []
         for slot in self.slots(section):
             pieces += self.pieces_of(slot.entry)
@@ -236,10 +208,7 @@ class Partition:
         return pieces
 
     def slots(self, section: Section) -> tuple[Slot, ...]:
-        """Return the positions of the trainable (`moving`) or frozen parameters in the model's flat array.
-
-        Buffers are left out, because no shard holds them.
-        """
+        """Return the positions of the parameters in `section`, without the buffers, which no shard holds."""
         return self.schema.moving[: len(self.schema.trainable)] if section == "moving" else self.schema.frozen
 
     def split_gradient(self, begin: int, end: int) -> dict[int, GradientPart]:
@@ -256,10 +225,7 @@ class Partition:
         return parts
 
     def _gradient_slices(self) -> Iterator[tuple[Slice, int]]:
-        """Yield where each tensor slice lies in the whole model's flat gradient, and in its shard's.
-
-        The latter is the offset in the shard's own flat gradient. Both count elements.
-        """
+        """Yield each slice's elements in the model's flat gradient, and its offset in its shard's."""
         filled = [0] * len(self.parts)
         for slot in self.schema.gradient:
             for shard, start, stop in self.slices[slot.entry.name]:

@@ -30,25 +30,20 @@ _TILE: Final = 256 * BLOCK
 """How many values are quantized at a time, so that the temporary arrays stay in the CPU's cache."""
 _BLOCK_STARTS: Final = np.arange(0, _TILE, BLOCK)
 _DITHER_STEPS: Final = 4096
-"""The number of distinct random offsets (dither) that stochastic rounding to Int8 adds before it truncates.
-They are few enough that 127 plus the largest stays below 128 in float32."""
+"""The distinct offsets for stochastic rounding. 127 plus the largest must stay below 128 in float32."""
 
 Floats = NDArray[np.float32]
 DeltaForm = Literal["change", "bfloat16"]
-"""How the change of the parameters since the previous iteration is compressed for workers: the value "change"
-stands for Int8, and "bfloat16" for that dtype. The `Parameters` message uses the same names in `form`."""
+"""How a delta of the parameters is compressed, as in `Parameters.form`. "change" stands for Int8."""
 
 _Tile = tuple[Floats, Floats, NDArray[np.int8]]
-"""Views for quantizing one cache-sized run of values: the floats, and their block scales and int8 levels in
-the payload."""
+"""One cache-sized run of values, with the views of its scales and levels in the payload."""
 
 
 def encode_gradient(wire: WireSpec, data: Buffer, sizes: Sequence[int], seed: tuple[int, ...]) -> Buffer:
     """Compress a chunk of a gradient to Int8 if `wire` asks for that, or else return it unchanged.
 
-    `data` is in `wire.gradient_dtype`, and consists of pieces of `sizes` elements that belong to different
-    tensors. Int8 rounds stochastically, as `seed` determines.
-    A block with NaN or infinity decodes as non-finite.
+    Its pieces have `sizes` elements. `seed` determines the rounding. A non-finite block stays non-finite.
     """
     if not wire.packs:
         return data
@@ -61,11 +56,7 @@ def encode_gradient(wire: WireSpec, data: Buffer, sizes: Sequence[int], seed: tu
 
 
 def decode_gradient(wire: WireSpec, payload: Buffer, sizes: Sequence[int]) -> Buffer:
-    """Return the bytes, in `wire.gradient_dtype`, of a gradient chunk from `encode_gradient`.
-
-    `sizes` are the element counts of its pieces, as given for encoding. Raises ValueError if the payload's
-    length does not match them.
-    """
+    """Undo `encode_gradient`. Raises ValueError if the payload's length does not match `sizes`."""
     if wire.packs:
         return _unpack(payload, sizes, companded=True).view(np.uint8).data
     if len(payload) != sum(sizes) * ITEM_BYTES[wire.gradient_dtype]:
@@ -82,10 +73,7 @@ def delta_form(wire: WireSpec) -> DeltaForm:
 
 
 def encode_delta(before: Buffer, exact: Buffer, form: DeltaForm) -> Buffer:
-    """Return the change from the parameters `before` to `exact`, compressed to Int8 or bfloat16.
-
-    Both are float32 bytes. The `form` "change" selects Int8. The difference is rounded to the nearest value.
-    """
+    """Return the change from the float32 bytes `before` to `exact`, rounded to the nearest in `form`."""
     delta = np.frombuffer(exact, np.float32) - np.frombuffer(before, np.float32)
     if form == "change":
         return pack(delta)
@@ -96,10 +84,7 @@ def encode_delta(before: Buffer, exact: Buffer, form: DeltaForm) -> Buffer:
 
 
 def apply_delta(before: Buffer, change: Buffer, form: DeltaForm = "change") -> memoryview:
-    """Return the float32 bytes of the parameters `before`, plus a compressed `change` from `encode_delta`.
-
-    `form` is its encoding: "change" (Int8) or "bfloat16".
-    """
+    """Return the float32 bytes of the parameters `before`, plus a `change` from `encode_delta`."""
     if form == "change":
         values = unpack(change)
     else:
@@ -111,10 +96,7 @@ def apply_delta(before: Buffer, change: Buffer, form: DeltaForm = "change") -> m
 
 
 def pack(values: Floats) -> bytes:
-    """Quantize to linear Int8 with one scale per block of 256 values, and return the payload.
-
-    Values are rounded to the nearest level. A block with NaN or infinity unpacks as non-finite.
-    """
+    """Quantize to the nearest linear Int8 levels. A block with NaN or infinity unpacks as non-finite."""
     payload = bytearray(_packed_bytes([len(values)]))
     with np.errstate(all="ignore"):
         for tile, scales, levels in _tiles(values, memoryview(payload), [len(values)]):
@@ -138,11 +120,7 @@ def unpack(payload: Buffer) -> Floats:
 
 
 def piece_sizes(begin: int, end: int, starts: Sequence[int]) -> tuple[int, ...]:
-    """Return the sizes of the pieces in which a flat gradient's elements [begin, end) are quantized.
-
-    They are the fewest pieces in which no Int8 block, whose values share a scale, spans two tensors. `starts`
-    are the ascending offsets of the tensors, in elements.
-    """
+    """Cut the elements [begin, end) into the fewest pieces in which no block spans a tensor's start."""
     sizes = []
     for start in starts[bisect_right(starts, begin) : bisect_left(starts, end)]:
         if (start - begin) % BLOCK:
@@ -165,10 +143,7 @@ def _unpack(payload: Buffer, sizes: Sequence[int], *, companded: bool = False) -
 
 
 def _compand(values: Floats, scales: Floats, levels: NDArray[np.int8], dither: Floats) -> None:
-    """Quantize the fourth roots of `values` to Int8, writing the result to `scales` and `levels`.
-
-    `dither` has the random offsets for stochastic rounding.
-    """
+    """Quantize the fourth roots of `values` to Int8, writing the result to `scales` and `levels`."""
     roots = np.abs(values)
     np.sqrt(np.sqrt(roots, out=roots), out=roots)
     roots /= _fit_scales(roots, scales)
@@ -178,10 +153,7 @@ def _compand(values: Floats, scales: Floats, levels: NDArray[np.int8], dither: F
 
 
 def _expand(values: Floats, scales: Floats, levels: NDArray[np.int8], *, companded: bool) -> None:
-    """Dequantize the int8 `levels` with their block `scales`, writing the result to `values`.
-
-    `companded` means that fourth roots were quantized, which is undone.
-    """
+    """Dequantize `levels` with their `scales` into `values`, undoing fourth roots if `companded`."""
     values[:] = levels
     scratch = scales.repeat(BLOCK)[: len(values)]
     values *= scratch
@@ -199,10 +171,7 @@ def _blocks(size: int) -> int:
 
 
 def _tiles(values: Floats, payload: Buffer, sizes: Sequence[int]) -> Iterator[_Tile]:
-    """Yield cache-sized views of `values`, each with the views of its scales and levels in `payload`.
-
-    `sizes` are the lengths of the pieces that are quantized separately. No view spans two of them.
-    """
+    """Yield cache-sized views of `values`, each with the views of its scales and levels in `payload`."""
     begin = 0
     payload_offset = 0
     for size in sizes:
@@ -217,10 +186,7 @@ def _tiles(values: Floats, payload: Buffer, sizes: Sequence[int]) -> Iterator[_T
 
 
 def _fit_scales(magnitudes: Floats, scales: Floats) -> Floats:
-    """Fill `scales` with each Int8 block's scale, which maps its largest magnitude to 127.
-
-    Returns, for each value, the number to divide it by: its block's scale, or 1 if that is not positive.
-    """
+    """Fill `scales`, which map each block's largest magnitude to 127, and return each value's divisor."""
     # Non-negative floats, NaN included, have the order of their bits, which are faster to compare.
     largest = np.maximum.reduceat(magnitudes.view(np.int32), _BLOCK_STARTS[: len(scales)])
     np.divide(largest.view(np.float32), LEVELS, out=scales)
@@ -228,11 +194,7 @@ def _fit_scales(magnitudes: Floats, scales: Floats) -> Floats:
 
 
 def dither_ranges(sizes: Sequence[int], seed: tuple[int, ...]) -> Iterator[tuple[int, int]]:
-    """Yield the ranges of `dither_table` that supply the random offsets for rounding a gradient to Int8.
-
-    There is one for each run of values that `encode_gradient` processes at a time, padded to whole blocks.
-    `seed` determines where each begins.
-    """
+    """Yield the range of `dither_table` for each tile of a gradient, which begins where `seed` says."""
     tiles = (min(_TILE, size - first) for size in sizes for first in range(0, size, _TILE))
     for index, size in enumerate(tiles):
         key = b" ".join(b"%d" % number for number in (*seed, index))
@@ -243,10 +205,7 @@ def dither_ranges(sizes: Sequence[int], seed: tuple[int, ...]) -> Iterator[tuple
 
 @cache
 def dither_table() -> Floats:
-    """Return the table of random offsets in (0, 1) for stochastic rounding to Int8.
-
-    It holds evenly spaced numbers in shuffled order, twice in a row, so that a range can begin anywhere in
-    the first half. A hash does the shuffling, so the table is the same in every version of NumPy.
-    """
+    """Return evenly spaced offsets in (0, 1), shuffled and then repeated, so that ranges can wrap."""
+    # A hash does the shuffling, so the table is the same in every version of NumPy.
     order = np.frombuffer(hashlib.shake_128(b"dither").digest(4 * _TILE), "<u4").argsort(kind="stable")
     return np.tile(((order % _DITHER_STEPS + 0.5) / _DITHER_STEPS).astype(np.float32), 2)

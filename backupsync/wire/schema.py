@@ -66,10 +66,7 @@ def elements(entry: TensorEntry) -> int:
 
 
 def is_program_state(name: str) -> bool:
-    """Whether a buffer holds program state: what `loss` changes outside the model's `state_dict()`.
-
-    Workers add such buffers to the schema during training. Checkpoints have them, but model files do not.
-    """
+    """Whether a buffer holds program state, which checkpoints have but model files do not."""
     return name.startswith((NUMBER_PREFIX, UNSAVED_BUFFER_PREFIX))
 
 
@@ -151,16 +148,12 @@ class Schema:
 
     @cached_property
     def _is_double(self) -> bool:
-        """Whether most parameter values are float64. This ignores their roles, which may change."""
         parameters = [entry for entry in self.entries if entry.role != "buffer"]
         doubles = [entry for entry in parameters if entry.dtype == "float64"]
         return 2 * sum(map(elements, doubles)) > sum(map(elements, parameters))
 
     def wire_for(self, wire: WireSpec) -> WireSpec:
-        """Return the manifest's `wire` settings, with float64 in place of float32 for a float64 model.
-
-        A few float64 values, such as a temperature from NumPy, do not double the traffic of the others.
-        """
+        """Return `wire` with float64 in place of float32, if most of the model's values are float64."""
         if self._is_double and wire.dtype is WireDtype.FLOAT32 and not wire.compresses:
             return wire.model_copy(update={"dtype": WireDtype.FLOAT64})
         return wire
@@ -174,10 +167,7 @@ class Schema:
         return _aligned(slots[-1].offset + slots[-1].size) if slots else 0
 
     def difference(self, other: "Schema") -> str:
-        """Describe the first difference between this schema (the job's) and `other` (the peer's).
-
-        The two must differ.
-        """
+        """Describe the first difference between the job's schema and a peer's, which must differ."""
         job_entries = {entry.name: entry for entry in self.entries}
         peer_entries = {entry.name: entry for entry in other.entries}
         for name, entry in job_entries.items():
@@ -205,15 +195,13 @@ class GradientRun(NamedTuple):
 
     tensors: range
     chunks: tuple[tuple[int, int], ...]
-    """The (offset, size) in bytes, within the flat gradient, of each chunk in which this group of tensors is
-    sent; empty if the tensors have no elements."""
+    """The (offset, size) in bytes of each chunk within the flat gradient; empty without elements."""
 
 
 def gradient_runs(tensors: Sequence[int], chunk_bytes: int) -> Iterator[GradientRun]:
-    """Split a flat gradient into groups of consecutive tensors that are sent together.
+    """Split a gradient whose `tensors` have these sizes in bytes into groups that are sent together.
 
-    `tensors` are their sizes in bytes. Small neighbours share a chunk. A larger tensor has its own chunks, so
-    that it can be sent without a copy.
+    Small neighbours share a chunk. A larger tensor has its own chunks, so that it can be sent without a copy.
     """
     first = 0
     start = 0
@@ -229,10 +217,7 @@ def gradient_runs(tensors: Sequence[int], chunk_bytes: int) -> Iterator[Gradient
 
 
 def gradient_chunks(tensors: Sequence[int], chunk_bytes: int) -> Iterator[tuple[int, int]]:
-    """Yield the (offset, size) in bytes of each chunk in which a flat gradient is sent.
-
-    `tensors` are the sizes of its tensors in bytes.
-    """
+    """Yield the (offset, size) of each chunk of a gradient whose `tensors` have these sizes in bytes."""
     for run in gradient_runs(tensors, chunk_bytes):
         yield from run.chunks
 
@@ -256,11 +241,7 @@ def shared_ranges(tensors: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def shared_buffers(schema: Schema, item: int) -> tuple[int, int]:
-    """Return where a worker writes the model's buffers in its shared memory, as (start, end) in bytes.
-
-    They start at the first page after the gradient, and their end is the size of the whole memory. `item` is
-    the size of one gradient element in bytes.
-    """
+    """Return the buffers' byte range, which ends a worker's shared memory. `item` is an element's size."""
     _, end = shared_ranges([slot.size * item for slot in schema.gradient])[-1]
     size = schema.section_bytes(schema.buffer_section)
     begin = _aligned(end, _PAGE_BYTES) if size else end
@@ -292,11 +273,7 @@ def _describe(entry: TensorEntry) -> str:
 
 
 def joint_role(role: Role, other: Role) -> Role:
-    """Return the role of a tensor that two workers use differently.
-
-    It is trained (by the optimizer) or written (by the user's code) if it is so on either worker. If either
-    has it as a buffer, it is a buffer.
-    """
+    """Return the role of a tensor that two workers use differently, which covers both uses."""
     if "buffer" in (role, other):
         return "buffer"
     trained, written = _TRAINED_AND_WRITTEN[role]

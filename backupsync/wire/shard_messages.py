@@ -37,10 +37,7 @@ TRANSFER_BYTES: Final = 4 * 1024 * 1024
 
 
 class Attach(Message, tag="attach", frozen=True):
-    """A worker's first message to a shard, with proof that it holds the job's key.
-
-    The shard accepts it only once for each connection id.
-    """
+    """A worker's first message to a shard, with proof of the job's key. Each connection id works once."""
 
     connection: Index
     nonce: Nonce
@@ -54,10 +51,7 @@ class Attached(Message, tag="attached", frozen=True):
 
 
 class GradientChunk(Message, tag="gradient-chunk", frozen=True):
-    """A chunk of a worker's gradient, sent to the shard that holds those parameters.
-
-    The payload has the elements from `offset` on, counted within that shard's portion of the gradient.
-    """
+    """A chunk of a worker's gradient, with the elements from `offset` of the receiving shard's part."""
 
     serial: Index
     offset: Index
@@ -70,10 +64,7 @@ class GradientChunk(Message, tag="gradient-chunk", frozen=True):
 
 
 class MeanPiece(Message, tag="mean-piece", frozen=True):
-    """The next bytes of a mean gradient, sent by a shard to the mirror that replicates its state.
-
-    `number` identifies the mean, and `last` marks its final piece.
-    """
+    """The next bytes of the mean gradient `number`, from a primary to its mirror."""
 
     number: Index
     last: bool
@@ -111,8 +102,7 @@ class StepResult(Struct, frozen=True, forbid_unknown_fields=True):
     iteration: Index
     seconds: float
     squared_norm: float | None = None
-    """The squared norm of the shard's portion of the mean gradient before clipping; None unless it was
-    requested."""
+    """The squared norm of the part's mean gradient before clipping, if it was requested."""
 
 
 class Report(Message, tag="report", frozen=True):
@@ -121,23 +111,18 @@ class Report(Message, tag="report", frozen=True):
     progress: Index
     """A counter that increases while the shard's main thread runs, so that a hang can be noticed."""
     gradients: tuple[tuple[Index, bool], ...] = ()
-    """The gradients of which the shard has now received its whole portion: each one's serial number, and
-    whether that portion is finite."""
+    """The serial of each gradient whose part has now arrived in full, and whether that is finite."""
     steps: tuple[StepResult, ...] = ()
     received_bytes: Index = 0
     sent_bytes: Index = 0
     leaving: bool = False
     """The shard has received SIGTERM."""
     part: Index | UnsetType = UNSET
-    """The index of the portion of the model whose gradients and optimizer steps a shard is reporting. A shard
-    holds more than one portion if it also keeps copies (mirrors) of other shards' portions."""
+    """The part that the report is about, since a shard with mirrors holds several."""
 
 
 class MirrorReport(Message, tag="mirror-report", frozen=True):
-    """A shard reports how far it has replicated another shard's portion of the model.
-
-    It has the state and every mean gradient up to number `mean`, or it has failed with `error`.
-    """
+    """A mirror has the state and every mean gradient up to number `mean`, or has failed with `error`."""
 
     part: Index
     connection: Index
@@ -153,8 +138,7 @@ class Reply(Message, tag="reply", frozen=True):
     squared_norm: float = 0.0
     digest: Short = ""
     tensors: tuple[TensorEntry, ...] = ()
-    """In the answer to `ListState`, the tensors of the shard's state, each named by the key with which it can
-    be read."""
+    """In the answer to `ListState`, the state's tensors, named by the keys with which they can be read."""
     scalars: dict[str, dict[str, Any]] = {}
     """In the answer to `ListState`, the values of the optimizer's state that are not tensors."""
     groups: dict[str, dict[str, Any]] = {}
@@ -165,26 +149,19 @@ class Reply(Message, tag="reply", frozen=True):
 
 
 EARLIER: Final = "earlier."
-"""The prefix of the tensor keys under which a shard stores an earlier iteration's parameters, so that their
-evaluation can be repeated after a resume."""
+"""The key prefix of an earlier iteration's parameters, whose evaluation is repeated after a resume."""
 
 
 class SendParameters(Message, tag="send-parameters", frozen=True):
-    """Tells a shard to send its parameters to a worker, as soon as that worker has connected.
-
-    `section` selects the trainable ones (`moving`), the frozen ones, or the moving average (`ema`).
-    """
+    """Tells a shard to send `section` to a worker, as soon as that has connected."""
 
     connection: Index
     section: Literal["moving", "frozen", "ema"]
     iteration: Index
     exact: bool = False
-    """Whether the shard must send the worker the exact parameters, even if workers normally get a compressed
-    copy."""
+    """Whether to send the exact parameters, even if workers normally get a compressed copy."""
     written: bool = False
-    """Whether the shard sends the worker an earlier iteration's parameters in place of the parameters' moving
-    average, so that their evaluation can be repeated after a resume. The aggregator has written them to the
-    shard under the key prefix `EARLIER`."""
+    """Whether to send the parameters under `EARLIER` in place of the moving average."""
 
 
 class Disconnect(Message, tag="disconnect", frozen=True):
@@ -192,16 +169,14 @@ class Disconnect(Message, tag="disconnect", frozen=True):
 
     connection: Index
     confirm: bool = False
-    """Whether the shard sends the worker a `Leave` message before it disconnects. That tells the worker that
-    it has received all of the final parameters."""
+    """Whether to send a `Leave` first, which tells the worker that it has all final parameters."""
 
 
 class Discard(Message, tag="discard", frozen=True):
     """Tells a shard to free a gradient, and to ignore chunks of it that are still on their way."""
 
     connection: Index | None
-    """The connection id of the worker whose gradient the shard must discard; None if that worker has been
-    disconnected."""
+    """None if the gradient's worker has been disconnected."""
     serial: Index
 
 
@@ -219,15 +194,11 @@ class MeanTerm(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Average(Message, tag="average", frozen=True):
-    """Tells a shard to average these gradients, in this order.
-
-    The next `SquaredNorm` and `Step` use that mean.
-    """
+    """Tells a shard to average these gradients in this order, for the next `SquaredNorm` and `Step`."""
 
     terms: tuple[MeanTerm, ...]
     number: Index | UnsetType = UNSET
-    """The sequence number with which a shard forwards this mean gradient to the mirrors that replicate it. It
-    is omitted in a job without mirrors."""
+    """In a job with mirrors, the number under which the mean is forwarded to them."""
 
 
 class Step(Message, tag="step", frozen=True):
@@ -238,16 +209,11 @@ class Step(Message, tag="step", frozen=True):
     scale: float
     report_norm: bool = False
     report_delay: float = 0.0
-    """For how many seconds the shard may hold back its reports of the next iteration's gradients, to send
-    them in one message. It sends them earlier once it has as many gradients as this step averaged."""
+    """How long the shard may gather the next iteration's reports, until it has as many as this step had."""
 
 
 class TakeSnapshot(Message, tag="take-snapshot", frozen=True):
-    """Tells a shard to keep a copy of its parameters that later steps do not change.
-
-    With `averaged`, it copies their moving average instead. It keeps the copy under the id `snapshot` until
-    `ReleaseSnapshot`.
-    """
+    """Tells a shard to keep a copy of its parameters, or of their average, until `ReleaseSnapshot`."""
 
     snapshot: Index
     averaged: bool
@@ -263,10 +229,7 @@ Command = SendParameters | Disconnect | Discard | Average | Step | TakeSnapshot 
 
 
 class Commands(Message, tag="commands", frozen=True):
-    """A batch of commands that a shard runs in order, on each portion of the model that it holds.
-
-    An empty batch tests the connection.
-    """
+    """Commands that a shard runs in order, on each of its parts. An empty batch tests the connection."""
 
     commands: tuple[Command, ...] = ()
 
@@ -281,10 +244,7 @@ class ShardWelcome(Message, tag="shard-welcome", frozen=True):
 
 
 class Write(Message, tag="write", frozen=True):
-    """Sends a shard the bytes of a tensor from `offset`, as the payload.
-
-    The shard keeps them for the next `Restore`, `ChangeRoles`, `Step` or `SendParameters`.
-    """
+    """A tensor's bytes from `offset`, for the next `Restore`, `ChangeRoles`, `Step` or `SendParameters`."""
 
     tensor: TensorEntry
     """The tensor that the bytes belong to. Its `name` is the key under which the shard stores it."""
@@ -296,14 +256,11 @@ class Ping(Message, tag="ping", frozen=True):
 
 
 class SquaredNorm(Message, tag="squared-norm", frozen=True):
-    """Asks a shard for the squared norm of its portion of the mean gradient."""
+    """Asks a shard for the squared norm of its part of the mean gradient."""
 
 
 class ListState(Message, tag="list-state", frozen=True):
-    """Asks a shard to list the tensors and scalars of its state.
-
-    That includes the copies of the parameters that it keeps after a `TakeSnapshot`.
-    """
+    """Asks a shard to list the tensors and scalars of its state, including its snapshots."""
 
 
 class Read(Message, tag="read", frozen=True):
@@ -321,10 +278,7 @@ class Save(Message, tag="save", frozen=True):
 
 
 class Restore(Message, tag="restore", frozen=True):
-    """Tells a shard to replace its parameters and optimizer state with those of a checkpoint.
-
-    The tensors were sent before in `Write` messages, and `document` has the rest of the checkpoint's state.
-    """
+    """Tells a shard to load a checkpoint, from the tensors of earlier `Write` messages and `document`."""
 
     document: dict[str, Any]
     dtype: WireDtype
@@ -334,10 +288,7 @@ class Restore(Message, tag="restore", frozen=True):
 
 
 class ChangeRoles(Message, tag="change-roles", frozen=True):
-    """Tells a shard to convert its state to a new list of tensors, as after unfreezing a parameter.
-
-    The tensors that it did not hold yet were sent before in `Write` messages.
-    """
+    """Tells a shard to convert its state to a new schema, whose new tensors came in `Write` messages."""
 
     schema: tuple[TensorEntry, ...]
     groups: dict[str, dict[str, Any]] = {}
@@ -353,10 +304,7 @@ class ChangeOptimizer(Message, tag="change-optimizer", frozen=True):
 
 
 class CopyState(Message, tag="copy-state", frozen=True):
-    """Tells a shard to copy its parameters and optimizer state, so a checkpoint can be written later.
-
-    Later steps do not change the copy.
-    """
+    """Tells a shard to copy its parameters and optimizer state, so a checkpoint can be written later."""
 
 
 class ReleaseCopy(Message, tag="release-copy", frozen=True):
@@ -367,10 +315,7 @@ CopyQuestion = ListState | Read | Save
 
 
 class AskCopy(Message, tag="ask-copy", frozen=True):
-    """Asks a shard to list, read or save the state that it copied for a checkpoint, not its live state.
-
-    While the shard saves that copy, it goes on executing later commands.
-    """
+    """Asks a shard to list, read or save the copy of `CopyState`, while it executes later commands."""
 
     question: CopyQuestion
 
@@ -387,53 +332,39 @@ class Request(Message, tag="request", frozen=True):
 
 
 class Serve(Message, tag="serve", frozen=True):
-    """Tells a shard to serve a portion of the model to the workers, and not only keep a copy of it.
-
-    Peers that connect to it must include `nonce` in the HMAC with which they authenticate.
-    """
+    """Tells a shard to become a part's primary. Peers must include `nonce` in their HMAC."""
 
     nonce: Nonce
 
 
 class Follow(Message, tag="follow", frozen=True):
-    """Tells a shard to become a mirror, which replicates the primary shard at `endpoint`.
-
-    If it has no state for that portion of the model yet, it first receives the primary's.
-    """
+    """Tells a shard to mirror the primary at `endpoint`, whose state it first receives if it has none."""
 
     connection: Index
     endpoint: Short
     nonce: Nonce
     mean: Index
-    """For a shard that begins to mirror another, the sequence number of the last mean gradient that its
-    starting state already includes."""
+    """The number of the last mean gradient that its starting state already includes."""
 
 
 class Replicate(Message, tag="replicate", frozen=True):
-    """Tells a shard to forward every later mean gradient to a mirror, which keeps a copy of its state.
-
-    `connection` identifies the mirror.
-    """
+    """Tells a primary to forward every later mean gradient to the mirror `connection`."""
 
     connection: Index
     send_state: bool = False
     keeps_training: bool = False
-    """Whether training continues while a shard sends its state to the shard that is to keep a copy of it (the
-    mirror), so that the state may change meanwhile."""
+    """Whether training continues, and may change the state, while that is sent to the mirror."""
 
 
 class Drop(Message, tag="drop", frozen=True):
-    """Tells a shard to free one portion of the model at once, and refuse the peers connected to it."""
+    """Tells a shard to free one part at once, and refuse the peers connected to it."""
 
 
 PartMessage = Serve | Follow | Replicate | Drop | Write | CopyState | ReleaseCopy | Request
 
 
 class ForPart(Message, tag="for-part", frozen=True):
-    """Wraps a message to a shard with the index of the portion of the model that it applies to.
-
-    A shard holds more than one portion if it also keeps copies (mirrors) of other shards' portions.
-    """
+    """Wraps a message with the index of the part that it applies to, since a mirror holds several."""
 
     part: Index
     message: PartMessage
@@ -453,8 +384,5 @@ AGGREGATOR_TO_SHARD: Final[Decoder[AggregatorToShard]] = Decoder(AggregatorToSha
 
 
 def snapshot_key(snapshot: int, section: Literal["moving", "frozen"]) -> str:
-    """Return the key under which a shard stores the parameters that it copied for a `TakeSnapshot`.
-
-    `snapshot` is the copy's id, and `section` selects the trainable (`moving`) or the frozen parameters.
-    """
+    """Return the key under which a shard stores `section` of a `TakeSnapshot`."""
     return f"snapshot.{snapshot}.{section}"

@@ -46,8 +46,7 @@ class SharedMemory:
         self.data = mmap.mmap(descriptor, size)
         """This process's mapping of the shared memory, which stays valid while any view of it exists."""
         self.given_up = False
-        """Whether this memory must not be reused, because a process that can no longer be reached may still
-        be reading it."""
+        """Set if a process that can no longer be reached may still read it, so that it is never reused."""
         self.region: Final = Region(f"/proc/{os.getpid()}/fd/{descriptor}", next(_numbers), size)
         """The handle with which another process on this host maps the shared memory."""
 

@@ -12,16 +12,14 @@ COMPARED_EXAMPLES: Final = 16_384
 """How many first examples of a stream or of its data shards the workers compare. Two orders of ten million
 examples still have `MIN_MOVED_EXAMPLES` in common among so many."""
 MAX_DIFFERENT_SHARE: Final = 0.1
-"""The fraction of its first examples in which a stream may differ and still count as the same. Another CPU
-may round a few of them the other way, and a corrected example moves no other."""
+"""The share of examples in which a stream may differ, as when another CPU rounds a few otherwise."""
 MIN_MOVED_EXAMPLES: Final = 20
 MOVED_PER_REPEAT: Final = 10
 """Two workers have a stream in different orders if `MIN_MOVED_EXAMPLES` examples are at other places, and
 this many more for each example that a worker has read twice. A stream that samples at random has as many
 repeats as such examples, and meets this condition once in a million jobs."""
 SAME_SET_SHARE: Final = 0.8
-"""Two streams have the same examples if they share this fraction. A random filter or a shuffle buffer
-explains the rest."""
+"""The share of common examples that makes one set. A random filter or shuffle buffer explains the rest."""
 
 
 def is_other_start(saved: bytes, current: bytes) -> bool:
