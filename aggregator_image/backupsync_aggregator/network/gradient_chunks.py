@@ -52,7 +52,7 @@ def _widened(payload: Buffer, sizes: Sequence[int], narrowed: Sequence[bool]) ->
     begin = 0
     offset = 0
     for size, is_narrowed in zip(sizes, narrowed, strict=True):
-        piece = np.frombuffer(payload, np.uint16 if is_narrowed else np.uint32, size, offset)
+        piece = np.frombuffer(payload, np.dtype("u2" if is_narrowed else "u4"), size, offset)
         np.left_shift(piece, 16 if is_narrowed else 0, out=words[begin : begin + size], dtype=np.uint32)
         begin += size
         offset += piece.nbytes
