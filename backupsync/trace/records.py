@@ -478,7 +478,8 @@ class Regrouped(_Line, tag="regrouped", frozen=True, kw_only=True):
 class Traffic(_Line, tag="traffic", frozen=True, kw_only=True):
     """The bytes that each worker exchanges per iteration.
 
-    Each aggregator records them when it starts to train.
+    Each aggregator records them when it starts to train, and again if the gradients' size changes, as when
+    they turn out to be bfloat16 values.
     """
 
     at: float

@@ -461,6 +461,8 @@ class Commit(Message, tag="commit", frozen=True):
     """Whether the script has read the data itself, so that the ticket does not say which examples it had."""
     scheduled: GroupValues = ()
     """The settings that the program's `schedule` method has changed for this iteration; empty if none."""
+    narrowed: Annotated[float, Meta(ge=0, le=1)] = 0.0
+    """The fraction of the gradient's elements that were sent as bfloat16 instead of float32."""
 
 
 class Buffers(Message, tag="buffers", frozen=True):

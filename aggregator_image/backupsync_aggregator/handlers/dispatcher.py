@@ -231,6 +231,8 @@ class Dispatcher:
             whole = False  # so the round refuses it, and takes its ticket back
         self._answered(peer, message)
         self._scripts.committed(peer.hello.rank, message)
+        if whole:
+            self._executor.record_size(message)
         store = self._executor.store
         wrote_model = whole and store is not None and store.wrote_model(peer.member, message.ticket)
         committed = events.Committed(

@@ -103,7 +103,7 @@ from backupsync_aggregator.telemetry.clocks import Clock, VirtualClock
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.slowdown_monitor import SlowdownMonitor
-from backupsync_aggregator.telemetry.traffic import traffic_of
+from backupsync_aggregator.telemetry.traffic import GradientSize, traffic_of
 from backupsync_aggregator.tensors.group_listing import listed_groups, summarize_groups
 from backupsync_aggregator.tensors.job_optimizer import import_classes
 from backupsync_aggregator.worker_messenger import Messenger
@@ -616,9 +616,9 @@ class Service:
         schema = store.parameters.schema
         aggregation = self._spec.aggregation
         at = self._clock.now()
-        self._recorder.write(
-            traffic_of(schema, aggregation, self._launch.endpoint, self._round.iteration, at)
-        )
+        traffic = traffic_of(schema, aggregation, self._launch.endpoint, self._round.iteration, at)
+        self._recorder.write(traffic)
+        self._executor.gradient_size = GradientSize(traffic)
         if not self._spec.has_program_optimizer or self._optimizer.description is not None:
             self._report_optimizer(store)  # otherwise the first worker may bring edited values
         self._loop.feed(DataLength(self._batches_per_epoch))

@@ -145,6 +145,7 @@ class GradientTask:
         self._restore_random_state: Callable[[], None] | None = None
         self._tickets = assign.batches or (assign.ticket,)
         self._finished_batches = 0
+        self._narrowed_elements = 0
         self._has_loss = False
         """Whether the program has given `push` a loss for any micro-batch of the current mini-batch, rather
         than skipping them all."""
@@ -521,6 +522,7 @@ class GradientTask:
     def _send_narrowed(self, offset: int, data: memoryview, narrowed: Sequence[range]) -> None:
         with self.watch.measure("push"):
             self._member.send_gradient(self.assign, self._flat.schema, offset, data, narrowed)
+        self._narrowed_elements += sum(map(len, narrowed))
         self.check()
 
     def _quantize(self, begin: int, values: Tensor) -> tuple[Tensor, Callable[[memoryview], None]]:
@@ -593,6 +595,7 @@ class GradientTask:
             example_size=self._example_size() or UNSET,
             own_data=not self.taken,
             scheduled=self.scheduled,
+            narrowed=self._narrowed_elements / max(1, self._flat.schema.gradient_elements),
         )
         inbox.committed(self.assign)
         self._member.commit(commit, buffers)
