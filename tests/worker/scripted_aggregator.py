@@ -4,6 +4,7 @@ import secrets
 import time
 from typing import Any
 
+import numpy as np
 import pytest
 import zmq
 from zmq.utils import z85
@@ -143,14 +144,18 @@ class ScriptedAggregator:
         self.send(Assign(self.epoch, iteration, ticket, next_tickets, to_the_end))
 
     def gradient(self) -> tuple[Commit, bytes]:
-        """The next gradient: its COMMIT and its bytes."""
+        """The next gradient: its COMMIT and its bytes in the wire dtype."""
         flat = bytearray()
         while True:
             message = self.receive((Chunk, Commit))
             if isinstance(message, Commit):
                 return message, bytes(flat)
             assert message.offset == len(flat)
-            flat += self.payload
+            if message.narrowed:
+                assert all(message.narrowed), "this peer cannot read a chunk with both dtypes"
+                flat += (np.frombuffer(self.payload, np.uint16).astype(np.uint32) << 16).tobytes()
+            else:
+                flat += self.payload
 
     def one_iteration(self, iteration: int, ticket: int) -> tuple[Commit, bytes]:
         """READY, parameters, ticket, gradient."""
