@@ -23,10 +23,7 @@ from backupsync_worker.runtime.program_errors import trim_traceback
 
 
 def main(files: RankFiles) -> None:
-    """Run the user's DDP script as one rank.
-
-    A failure is recorded before this process closes its connections to the other ranks.
-    """
+    """Run the script as one rank, and record a failure before its connections to the other ranks close."""
     rank = int(os.environ["RANK"])
     world = int(os.environ["WORLD_SIZE"])
     pid = os.getpid()

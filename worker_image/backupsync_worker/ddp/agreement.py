@@ -25,13 +25,10 @@ _ANNOUNCEMENT_KEY: Final = "starts-observer"
 
 
 class AgreeingHooks(Hooks):
-    """BackupSync's DDP hooks for a script under the user's own launcher, where some ranks may lack them.
+    """The hooks under the user's own launcher, which add a collective only once all ranks have them.
 
-    They find out through torch's store whether all ranks have them, before they add a collective. While
-    `is_passive` returns true, they neither write to the store nor add a collective.
-
-    They call `on_use` when a DDP model has been trained, and also when they warn that a slow rank cannot skip
-    a model's backward passes.
+    While `is_passive` returns true, they neither write to the store nor add a collective. They call `on_use`
+    when a DDP model has been trained, and when they warn that its passes cannot be skipped.
     """
 
     def __init__(
@@ -61,10 +58,7 @@ class AgreeingHooks(Hooks):
         super()._run(roots, backward, skipped=skipped)
 
     def _announce(self) -> None:
-        """Tell the other ranks through torch's store that this rank has BackupSync's hooks.
-
-        The key names all DDP models that await an all-reduce, as another rank may have missed one of them.
-        """
+        """The key names all DDP models that await an all-reduce, as another rank may have missed one."""
         waiting = [ddp for ddp, model in self._models.items() if model.pending and model.synchronizes]
         with suppress(RuntimeError):  # the verdict reports a store that fails
             step_keys = sorted(_step_key(ddp) for ddp in waiting if self._is_undecided(ddp))
@@ -95,12 +89,7 @@ class AgreeingHooks(Hooks):
         return bool(self._verdict)
 
     def _decide(self) -> bool:
-        """Return whether all ranks have recorded in torch's store that they have BackupSync's hooks.
-
-        The first rank to get here decides for all, also for those that turn on DDP mode later. It writes
-        "all" to the store. If a rank's record is missing, it writes its own rank instead, and prints a
-        warning.
-        """
+        """Whether all ranks have announced their hooks. The first rank to ask decides for all, for good."""
         try:
             present = set(_store().get(self._announced_key).split() if self._announced_key else ())
             missing = [rank for rank in range(dist.get_world_size()) if b"%d" % rank not in present]
@@ -119,10 +108,7 @@ class AgreeingHooks(Hooks):
 
 
 def claim_warnings() -> bool:
-    """Try to become the one rank that prints warnings, and return whether this rank is that one.
-
-    The first rank to ask wins. If the ranks share no store, all of them print.
-    """
+    """Whether this rank prints the warnings: the first to ask does, or all if they share no store."""
     with suppress(RuntimeError):
         if dist.is_initialized():
             rank = str(dist.get_rank())
@@ -131,10 +117,7 @@ def claim_warnings() -> bool:
 
 
 def all_use_loopback() -> bool:
-    """Whether `MASTER_ADDR` is a loopback address in every rank, so that all run on one machine.
-
-    The result is valid only once all ranks are known to have BackupSync's hooks.
-    """
+    """Whether every rank's `MASTER_ADDR` is a loopback address. Valid only once all have the hooks."""
     return not _store().check(["remote"])
 
 
@@ -171,10 +154,7 @@ class SharedAddress:
 
 
 def _own_client(store: Any) -> Any:
-    """Return a separate client of torch's store.
-
-    A client of a TCPStore serves one call at a time, and the script may be blocked in its own.
-    """
+    """A client of a TCPStore serves one call at a time, and the script may be blocked in its own."""
     client = store
     while hasattr(client, "underlying_store"):
         client = client.underlying_store
@@ -193,11 +173,7 @@ def _store() -> Any:
 
 
 def _step_key(ddp: Any) -> str:
-    """Return the key in torch's store that identifies a DDP model's next all-reduce.
-
-    Ranks record under it that they have BackupSync's hooks, so a rank that installs them a step later is not
-    counted.
-    """
+    """The key of a model's next all-reduce. A rank that gets its hooks a step later has another."""
     times = ddp.reducer.get_backward_stats()
     trained = any(times) or (ddp.static_graph and ddp._static_graph_delay_allreduce_enqueued)
     if not trained:

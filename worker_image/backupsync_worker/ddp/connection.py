@@ -77,11 +77,7 @@ class _Outage:
         self._progress_at_loss = None
 
     def check_training(self, progress: int | None, now: float) -> bool:
-        """Return whether the rank trains without its aggregator, so that the outage is worth a message.
-
-        Call it after each failed attempt to connect. `progress` is the counter in the rank's last heartbeat,
-        if any, that changes when it communicates or finishes a backward pass. `now` is `time.monotonic()`.
-        """
+        """After a failed attempt to connect, return whether the rank trains, so that the outage matters."""
         if not self._has_connected:  # the aggregator may still be starting
             return now > self._first_connection_due
         if progress is None:
@@ -133,18 +129,12 @@ class Connection:
         self._thread_pid: int | None = None
 
     def open(self, credentials: Credentials) -> None:
-        """Connect to the aggregator, and wait for that for at most `wire.timeoutSeconds`.
-
-        After that timeout, the attempts go on in the background.
-        """
+        """Connect, waiting at most `wire.timeoutSeconds`. The attempts then go on in the background."""
         self.start(credentials)
         self._connected.wait(credentials.wire.timeout_seconds)
 
     def start(self, credentials: Credentials | None) -> None:
-        """Connect to the aggregator in the background, with these credentials in place of earlier ones.
-
-        With None, the background thread runs and builds heartbeats, but does not connect.
-        """
+        """Connect in the background with new credentials. With None, the thread only builds heartbeats."""
         with self._lock:
             self._disconnect()
             self._credentials = credentials
@@ -179,10 +169,7 @@ class Connection:
                 self.send(notice)
 
     def poll_skip_permission(self, iteration: int, index: int) -> bool:
-        """Return whether the aggregator has already permitted skipping backward pass `index` of `iteration`.
-
-        This reads the messages that have arrived, without waiting, and forgets decisions on earlier passes.
-        """
+        """Whether skipping pass `index` is already permitted. Decisions on earlier passes are forgotten."""
         with self._lock:
             self._receive()
             self._decisions = {
@@ -191,10 +178,7 @@ class Connection:
             return self._decisions.get((iteration, index), False)
 
     def ask(self, ready: wire.Ready) -> bool:
-        """Ask the aggregator whether this rank may skip the backward pass that `ready` announces.
-
-        Return its answer, or False if none arrives within `_ANSWER_SECONDS`.
-        """
+        """Ask whether this rank may skip the backward pass. No answer within `_ANSWER_SECONDS` means no."""
         key = (ready.iteration, ready.index)
         deadline = time.monotonic() + _ANSWER_SECONDS
         with self._lock:
@@ -251,15 +235,11 @@ class Connection:
             self._disconnect()
 
     def _disconnect(self, linger: float = 0.0) -> None:
-        """Close the connection, and forget the permissions to skip backward passes that came over it.
-
-        The next aggregator does not know them. `linger` is how many seconds queued messages get to be
-        delivered.
-        """
         if self._link is not None:
             self._link.close(linger)
         self._link = None
         self.pace = _NEVER_ASKS
+        # The next aggregator does not know these permissions.
         self._decisions = {}
 
     def _run(self) -> None:

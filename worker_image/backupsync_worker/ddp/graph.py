@@ -57,11 +57,7 @@ class Graph:
         return self.leaves[leaf] > _references_of_a_temporary()
 
     def release(self) -> None:
-        """Free the activations that the autograd graph has saved, as a backward pass would.
-
-        After a skipped backward pass they would otherwise stay in memory, since the script still holds the
-        graph.
-        """
+        """Free the saved activations, as a backward pass would, since the script still holds the graph."""
         for node in self.nodes:
             for name in saved_tensor_names(type(node)):  # type: ignore[arg-type]
                 with suppress(RuntimeError):  # an earlier pass has freed it
@@ -77,10 +73,7 @@ class Graph:
 @cache
 @torch.enable_grad()
 def _references_of_a_temporary() -> int:
-    """Return the Python reference count of a leaf tensor that only its autograd graph still holds.
-
-    It is measured as `Graph` measures it, so a higher count there means that the script holds the tensor.
-    """
+    """The reference count of a leaf that only its graph holds. A higher one means that the script does."""
     root = torch.ones(1, device="cpu", requires_grad=True).clone()
     return max(Graph([root]).leaves.values())
 
@@ -102,10 +95,7 @@ def _release(saved: Any) -> None:
 
 
 def _release_in_place(node: Any) -> None:
-    """Free the tensors saved by an in-place operation on a view, by running its autograd node on zeros.
-
-    Such a `CopySlices` node gives no other access to what it has saved.
-    """
+    """Free what a `CopySlices` node has saved by running it on zeros, since it gives no other access."""
     edges = [GradientEdge(*edge) for edge in node.next_functions if edge[0] is not None]
     if len(edges) == 1:
         with suppress(RuntimeError, AttributeError):  # it is part of a checkpoint, which is already released
@@ -119,10 +109,7 @@ def _freed(_: None) -> NoReturn:
 
 
 class NoContribution(torch.autograd.Function):
-    """A stand-in loss for a skipped backward pass, which gives parameters zero or undefined gradients.
-
-    It depends directly on the parameters, so DDP's hooks fire without any computation.
-    """
+    """A skipped pass's loss. It depends directly on the parameters, so DDP's hooks fire at no cost."""
 
     @staticmethod
     def forward(context: Any, undefined: bool, *leaves: Tensor) -> Tensor:
@@ -133,10 +120,7 @@ class NoContribution(torch.autograd.Function):
 
     @staticmethod
     def backward(context: Any, *_: Tensor) -> tuple[Tensor | None, ...]:
-        """Return None or zeros as each leaf's gradient. The zeros are expanded, and take no memory.
-
-        A leaf with a hook always gets zeros, since the hook expects a tensor.
-        """
+        """Return None or expanded zeros for each leaf. A leaf's hook expects a tensor, and gets zeros."""
         gradients: list[Tensor | None] = [None]  # that of the argument `undefined`
         for leaf in context.leaves:
             if context.undefined and not leaf._backward_hooks:
@@ -189,10 +173,7 @@ def _user_file_name(filename: str) -> str:
 
 
 class CommunicationCounter:
-    """Detects collectives, sends and receives in a backward pass, apart from DDP's own all-reduces.
-
-    `count` stays 0 only if there were none. It is not their exact number.
-    """
+    """Detects communication in a backward pass besides DDP's own. `count` only says whether there was any."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -200,10 +181,7 @@ class CommunicationCounter:
 
     @contextmanager
     def counting(self, parameters: Sequence[Tensor]) -> Iterator[None]:
-        """Count collectives, sends and receives during the block, except for DDP's own all-reduces.
-
-        DDP starts those in hooks on the autograd nodes of `parameters`, so counting pauses there.
-        """
+        """Count during the block, but not in the hooks of `parameters`, where DDP starts its all-reduces."""
         nodes = [get_gradient_edge(parameter).node for parameter in parameters if parameter.requires_grad]
         with ExitStack() as hooks:
             for node in nodes:
@@ -231,10 +209,7 @@ class CommunicationCounter:
 
 
 def tensors_in(value: Any, depth: int = 4) -> list[Tensor]:
-    """Return the tensors in `value`, searching containers, dataclasses and attributes to `depth` levels.
-
-    Lazy mappings are not indexed, so the search loads no data.
-    """
+    """Search containers, dataclasses and attributes for tensors, without indexing lazy mappings."""
     if isinstance(value, Tensor):
         return [] if nn.parameter.is_lazy(value) else [value]
     if not depth:

@@ -183,10 +183,7 @@ class Hooks:
             self._uninstall()
 
     def remove(self) -> None:
-        """Remove the patches that `install` has made in torch, even if it failed halfway.
-
-        Only the one that detects DDP's Python reducer stays.
-        """
+        """Undo `install`, even if it failed halfway. Only the patch that detects the Python reducer stays."""
         self._patches.close()
 
     def _use_python_reducer(self, original: Function, ddp: Any) -> None:
@@ -194,11 +191,7 @@ class Hooks:
         self._uninstall()
 
     def _uninstall(self) -> None:
-        """Remove the patches from torch for good, and warn that backward passes cannot be skipped.
-
-        This is for DDP's Python reducer: torch.compile then traces DDP itself, and the hooks would break its
-        graph.
-        """
+        """Give up under DDP's Python reducer, where the hooks would break torch.compile's graph."""
         self.used = True
         self.separate_copy = None
         self.steps.stop()
@@ -270,10 +263,7 @@ class Hooks:
         return original(ddp, output)
 
     def _collective(self, original: Function, /, *args: Any, **kwargs: Any) -> Any:
-        """Run and time a collective, or the wait for one.
-
-        Do not rename this method: `heartbeat.py` looks for its name in stacks.
-        """
+        """Time a collective or the wait for one. `heartbeat.py` looks for this method's name in stacks."""
         self._look_for_group(args)
         if self.reporter.is_timed():
             result = self.reporter.collective(partial(original, *args, **kwargs))
@@ -285,10 +275,7 @@ class Hooks:
         return result
 
     def _time_synchronizing(self) -> None:
-        """Time the host's waits for the GPU from now on.
-
-        A script may wait for its collectives on the host, as DeepSpeed does with `overlap_comm`.
-        """
+        """Time the host's waits for the GPU, which is how DeepSpeed's `overlap_comm` awaits collectives."""
         self._times_synchronizing = True
         for owner, name in (
             (torch._C, "_cuda_synchronize"),
@@ -415,11 +402,10 @@ class Hooks:
         *,
         is_fair: bool,
     ) -> Model | None:
-        """Run the backward pass from `roots` with `compute`, or skip it if permitted and safe.
+        """Run the backward pass with `compute` and return None, or skip it and return its model.
 
-        Return the one of the DDP `models` whose pass was skipped, or None if it was computed. `backward` is
-        the unpatched `torch.autograd.backward`, or None if the script has passed options such as
-        `retain_graph`. `is_fair` says whether the pass's data allows skipping it.
+        `backward` is the unpatched `torch.autograd.backward`, or None if the script has passed options such
+        as `retain_graph`. `is_fair` says whether the pass's data allows skipping it.
         """
         for model in models:
             if problem := model.before_backward():
@@ -452,11 +438,7 @@ class Hooks:
         return model
 
     def _needs_inspection(self, models: list[Model]) -> bool:
-        """Whether to check this backward pass's autograd graph although the pass will not be skipped.
-
-        The first few are checked, and later now and then those of a model that was unsafe to skip, to learn
-        whether skipping would be safe.
-        """
+        """Whether to inspect a pass that will not be skipped, to learn whether skipping would be safe."""
         is_due_again = self.reporter.iteration % _REINSPECT == 0
         for model in models:
             if model.inspections[model.synchronizes] < WARM_UP or (is_due_again and model.unsafe):
@@ -482,10 +464,7 @@ class Hooks:
         return not problem
 
     def _observe(self, model: Model, graph: Graph, compute: Callable[[], None]) -> None:
-        """Compute a backward pass, and watch it for anything that would make skipping it unsafe.
-
-        An example is communication with other ranks besides DDP's own.
-        """
+        """Compute a backward pass, and watch it for anything that would make skipping it unsafe."""
         new_nodes = model.unobserved(graph) if model.warmed_up else []
         self._observing = True
         counter = CommunicationCounter()
@@ -499,11 +478,7 @@ class Hooks:
             self.reporter.connection.warn(Remark(reasons.GRAPH_CHANGED, fact, remedy))
 
     def _run(self, roots: list[Tensor], backward: Callable[[], None], *, skipped: bool = False) -> None:
-        """Call `backward`, a backward pass from `roots`, and time it until the gradients are computed.
-
-        The autograd engine calls the timing callback before DDP's own, which waits for the other ranks.
-        `skipped` means that the pass only joins DDP's all-reduce in place of the real one.
-        """
+        """Time `backward` with a callback, which the engine calls before DDP's own waits for other ranks."""
         engine: Any = torch.autograd.Variable._execution_engine
         end = partial(self.reporter.end_backward, skipped=skipped)
         node = roots[0].grad_fn
@@ -516,12 +491,7 @@ class Hooks:
                 handle.remove()
 
     def _finish(self, models: list[Model], loss: Tensor, skipped: Model | None, data: Verdict) -> None:
-        """After a backward pass, report it and its `loss` to the aggregator.
-
-        If DDP has all-reduced, first rescale each model's gradient to make up for ranks that skipped their
-        pass. `skipped` is the model whose pass this rank has skipped, if any, and `data` says whether its
-        data allowed that.
-        """
+        """Rescale the gradients if DDP has all-reduced them, and report the pass."""
         iteration = self.reporter.iteration
         has_backups = self.reporter.connection.has_backups
         reduced = []
@@ -555,10 +525,7 @@ class Hooks:
             self._watch_gradients()
 
     def _watch_gradients(self) -> None:
-        """Patch `Parameter.grad` to notice if the script reads it between the micro-batches of a step.
-
-        Such a read makes it unsafe to skip backward passes.
-        """
+        """Patch `Parameter.grad`, since a read between micro-batches makes skipping unsafe."""
         grad: Any = Tensor.grad
 
         def read(parameter: Tensor) -> Any:
@@ -572,11 +539,7 @@ class Hooks:
         self._gradient_watch.push(Patch.DDP_OBSERVATION.replace(nn.Parameter, "grad", watched))
 
     def _mark(self, model: Model, problem: Problem | None) -> None:
-        """Record whether a DDP model's backward passes are safe to skip, and warn if `problem` says not.
-
-        This is recorded separately for passes under `no_sync()` and for all others, and applies to the
-        current kind.
-        """
+        """Record whether passes of the current kind, under or outside `no_sync()`, are safe to skip."""
         if problem:
             model.unsafe.add(model.synchronizes)
         else:
@@ -584,10 +547,7 @@ class Hooks:
         self._report(problem)
 
     def _report(self, problem: Problem | None) -> None:
-        """Warn that a late rank cannot skip its backward passes because of `problem`, if there is one.
-
-        A script that uses `balance()` never skips, and gets no warning.
-        """
+        """Warn that passes cannot be skipped, unless the script uses `balance()`, and so never skips."""
         if not problem or (self.balances and self._models):
             return
         line = problem.line or script_line()
@@ -606,19 +566,13 @@ def _uncompiled(hook: Function) -> Callable[[Function], Function]:
 
 
 def _are_default_options(args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-    """Whether a call of `torch.autograd.backward` sets no option other than `grad_tensors`.
-
-    `args` are the positional arguments after `tensors`.
-    """
+    """Whether `torch.autograd.backward` gets no option but `grad_tensors`. `args` lacks `tensors`."""
     options = [*args[1:], *(value for name, value in kwargs.items() if name != "grad_tensors")]
     return all(option is None or option is False for option in options)
 
 
 def _reads_argument(hook: Function) -> bool:
-    """Whether a tensor hook may use the gradient that it is passed.
-
-    It is assumed not to if the name of its first parameter begins with an underscore.
-    """
+    """Whether a tensor hook may use its gradient. A parameter named with a leading underscore says no."""
     try:
         parameters = signature_of(hook).parameters
     except (TypeError, ValueError):

@@ -139,10 +139,7 @@ class Model:
 
     @property
     def spans_all_ranks(self) -> bool:
-        """Whether every rank takes part in each of this model's all-reduces.
-
-        It is False with `join()` or a smaller process group, and is equal in all ranks of the model.
-        """
+        """Whether every rank takes part in each all-reduce. All ranks of the model give the same answer."""
         return not self.ddp._join_config.enable and self.ddp.process_group.size() == dist.get_world_size()
 
     @property
@@ -153,11 +150,7 @@ class Model:
         )
 
     def on_forward(self) -> Problem | None:
-        """Note that a forward pass with gradients begins.
-
-        If DDP has all-reduced since the last call without BackupSync's hooks seeing it, return that as a
-        reason against skipping backward passes. Otherwise return None.
-        """
+        """Begin a pass with gradients. Return a problem if DDP has all-reduced unseen since the last one."""
         if not self.pending:
             self.pending = True
             self.synchronizes = False
@@ -200,10 +193,7 @@ class Model:
         return problem
 
     def on_gradient_read(self, parameter: Tensor) -> None:
-        """Stop skipping backward passes if the script has read `parameter.grad` between micro-batches.
-
-        After a skipped pass, it would find zeros there. Parameters of other models are ignored.
-        """
+        """Stop skipping if the script reads a gradient between micro-batches, where it would find zeros."""
         if not self._passes or self._observed_problem:
             return
         if any(parameter is candidate for candidate in self.parameters):
@@ -211,20 +201,14 @@ class Model:
             self._observed_problem = _UNMATCHED if reduced else _USES_LOCAL
 
     def is_in(self, graph: Graph) -> bool:
-        """Whether a loss's autograd graph reaches this model.
-
-        It also looks for the nodes of the last forward pass, as reentrant checkpointing can hide all
-        parameters.
-        """
+        """Whether a loss's autograd graph reaches this model."""
         if not set(self.parameters).isdisjoint(graph.leaves):
             return True
+        # Reentrant checkpointing can hide all parameters.
         return any(node._sequence_nr() in self._forward_nodes for node in graph.nodes)
 
     def unobserved(self, graph: Graph) -> list[str]:
-        """Return the names of the graph's custom autograd nodes whose kind `observe` has not seen run.
-
-        They might communicate with other ranks, so a backward pass with them is not skipped yet.
-        """
+        """Name the custom nodes of a kind that has not been seen to run, and so might communicate."""
         observed = self._observed.get(self.synchronizes, set())
         return [name for kind, name in graph.custom.items() if kind not in observed]
 
@@ -315,12 +299,7 @@ class Model:
         return ""
 
     def skip(self, graph: Graph, backward: Callable[[Tensor], None]) -> None:
-        """Skip the backward pass of `graph`.
-
-        DDP's hooks and all-reduces still run, and this rank contributes nothing to them. To trigger them,
-        `backward` is called on a substitute for the loss, which gives the parameters zero or undefined
-        gradients.
-        """
+        """Skip the pass by calling `backward` on a stand-in loss, so that DDP's all-reduces still run."""
         graph.release()
         is_only_pass = self.synchronizes and not self._passes
         if is_only_pass and (gradients := _gradients(self.parameters)):
@@ -347,11 +326,9 @@ class Model:
             manager.set_to_running_backward()  # else it would record a new CUDA graph for each forward pass
 
     def after_backward(self, iteration: int, *, skipped: bool, has_backups: bool) -> bool:
-        """Count a computed or `skipped` backward pass, if it reached this model.
+        """Count a pass that reached this model. If DDP has all-reduced, rescale the gradient and return True.
 
-        Return whether DDP has all-reduced the gradients. If so, the gradient is also rescaled to make up for
-        ranks that have skipped their pass. `iteration` is the job's iteration and `has_backups` whether it
-        has backup workers, as far as this rank knows; the ranks exchange both.
+        `iteration` and `has_backups` are what this rank knows of the job; the ranks exchange both.
         """
         previous_versions = self._versions
         self._versions = self._current_versions()
@@ -374,11 +351,7 @@ class Model:
         return reduced
 
     def _has_reduced(self, reached: bool) -> bool:
-        """Whether DDP has all-reduced the gradients in this backward pass.
-
-        `reached` says whether the pass reached this model. All ranks must give the same answer, as it decides
-        whether they join BackupSync's extra all-reduce.
-        """
+        """All ranks must give the same answer, as it decides whether they join our extra all-reduce."""
         communicated = self._collectives_before is None or count_collectives() != self._collectives_before
         return self.synchronizes and reached and bool(communicated or self.ddp._comm_hooks)
 
@@ -424,11 +397,7 @@ class Model:
             self._scales = has_backups or self._backups_added()
 
     def _scale(self, ranks: int, computed: Tensor) -> None:
-        """Rescale DDP's mean gradient so that the backward passes that ranks have skipped do not dilute it.
-
-        DDP has divided by all `ranks`. The right divisor is `computed`: the sum, over all ranks, of the
-        fraction of its passes that each has not skipped.
-        """
+        """Divide the mean by `computed`, the ranks' summed shares of computed passes, not by `ranks`."""
         if computed.is_cpu:
             if computed != ranks and (gradients := _gradients(self.parameters)):
                 torch._foreach_mul_([gradient.detach() for gradient in gradients], ranks / computed.item())
@@ -455,10 +424,7 @@ def _has_sparse_gradients(module: nn.Module) -> bool:
 
 
 def _read_later(flag: Tensor) -> Callable[[], bool]:
-    """Start copying a one-element tensor to the CPU, and return a function that reads it as a bool.
-
-    That function waits only for the copy, and not for work that the GPU was given afterwards.
-    """
+    """Start copying `flag` to the CPU. The reader waits only for that copy, and not for later GPU work."""
     copy = flag.to("cpu", non_blocking=True)
     copied = torch.cuda.current_stream(flag.device).record_event() if flag.is_cuda else None
 

@@ -144,11 +144,7 @@ class Reporter:
         return self._counted_iterations + self._iteration_offset
 
     def is_timed(self) -> bool:
-        """Whether the calling code is part of the training step, so that its time should be measured.
-
-        It must run on the training thread or, as on a GPU, in a thread of the autograd engine during
-        backward.
-        """
+        """Whether the caller is the training thread or, during backward, a thread of the autograd engine."""
         in_backward = self.host.phase == "backward" and is_inside_backward()
         if self.host.phase == "waiting" or not (in_backward or threading.get_native_id() == self.thread):
             return False
@@ -156,10 +152,7 @@ class Reporter:
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Time the block as a call of a data loader.
-
-        It never counts as forward or backward time, even if the script loads data after its forward pass.
-        """
+        """Time the block as data loading, even if the script loads data after its forward pass."""
         phase = self.host.phase
         interrupts_pass = phase != "other" and self.stream == self._current_stream()
         if interrupts_pass:
@@ -172,10 +165,7 @@ class Reporter:
                 self.switch(phase)
 
     def load_data(self) -> None:
-        """Pause for the simulated data delay of `--inject`, at most once per iteration.
-
-        Call it where the script loads data, or else before the forward pass.
-        """
+        """Inject the data delay once per iteration, at the loader or else before the forward pass."""
         if self._has_injected:
             return
         step = self._inject(self.iteration)
@@ -185,10 +175,7 @@ class Reporter:
             pause(step.extra_seconds, hog=step.hog)
 
     def collective(self, call: Callable[[], Any]) -> Any:
-        """Run `call`, which starts or awaits a collective, and return its result.
-
-        Its time counts as waiting, not computing, unless it runs on another CUDA stream than training does.
-        """
+        """Time `call` as waiting, unless its collective runs on another CUDA stream than training does."""
         if self.stream != self._current_stream():  # training waits only when it needs the result
             self.uses_other_stream = True
             return call()
@@ -213,11 +200,7 @@ class Reporter:
         return result
 
     def synchronize(self, call: Callable[[], Any]) -> Any:
-        """Run `call`, in which the host waits for the GPU, and return its result.
-
-        If the script has started a collective on another CUDA stream, the training stream's idle time counts
-        as waiting for other ranks.
-        """
+        """Run a wait for the GPU. Idle time counts as waiting if a collective runs on another stream."""
         if not (self.uses_other_stream and self.is_timed() and self.stream == self._current_stream()):
             return call()
         phase = self.host.phase
@@ -231,10 +214,7 @@ class Reporter:
         return result
 
     def before_forward(self, device: torch.device, buffer: str) -> None:
-        """Start timing a forward pass on `device`. Call it before DDP broadcasts the model's buffers.
-
-        `buffer` names one of the buffers if DDP will broadcast them, and is empty otherwise.
-        """
+        """Start timing before DDP broadcasts the buffers. `buffer` names one of them if it will."""
         if device.type == "cuda" and self.timer.device.type != "cuda":
             self._device = f"{device} ({torch.cuda.get_device_name(device)})"
             self.timer = PhaseTimer(device)
@@ -272,21 +252,17 @@ class Reporter:
             self._modules = sum(1 for _ in model.modules())
 
     def set_batch_size(self, size: int, usual: int = 0) -> None:
-        """Set the number of examples in this rank's current batch, or 0 once the batch is done.
+        """Set the size of a batch of `balance()`, which the model's inputs may not show.
 
-        It is called if the ranks' batch sizes follow their speeds (`backupsync.ddp.balance`), because the
-        model's inputs may not show the size. `usual` is the size assigned to this rank, which an epoch's last
-        batch may fall short of; 0 between batches.
+        `usual` is the size assigned to this rank, which an epoch's last batch may fall short of. Both are 0
+        between batches.
         """
         self._batch_size = size
         self._usual_size = usual
         self._batch_counted_in = None
 
     def count_backward(self) -> None:
-        """Count a backward pass, before it runs.
-
-        The examples of a batch from the loader of `balance()` count once in each iteration that uses it.
-        """
+        """Count a pass before it runs, and a balanced batch's examples once per iteration that uses it."""
         self.backward_passes += 1
         if self._batch_counted_in != self._counted_iterations:
             self._batch_counted_in = self._counted_iterations
@@ -309,18 +285,11 @@ class Reporter:
         self.host.phase = phase
 
     def resume(self) -> None:
-        """Choose which phase is timed next, after a call of `backward` in a script with a DDP model.
-
-        If that call has not reached the model, the forward phase continues. Otherwise the phase "other"
-        starts, which lasts until the next forward pass.
-        """
+        """Choose the phase after a call of `backward`. Forward goes on if the call missed the DDP model."""
         self.host.phase = "forward" if self._forward_passes else "other"
 
     def discard_forward(self) -> None:
-        """Stop counting the current forward pass as training, because no backward pass follows it.
-
-        Its examples are forgotten, and its time counts as time between training passes.
-        """
+        """Count a forward pass that no backward pass follows as time between passes, without its examples."""
         seconds = self.timer.seconds
 
         def move_forward_to_other() -> None:
@@ -344,19 +313,12 @@ class Reporter:
         self.set_after_model(True)
 
     def set_after_model(self, has_returned: bool) -> None:
-        """Set whether the model's `forward` has returned in the current training pass.
-
-        The time from then until backward, which the script spends on the loss or on logging, counts as
-        forward time and is also reported separately.
-        """
+        """Mark the time from the model's return until backward, which is reported as a part of forward."""
         self.timer.after_model = has_returned
         self.host.after_model = has_returned
 
     def request_skip(self) -> bool:
-        """Return whether to skip the backward pass that begins now.
-
-        Only a rank that is slow waits for the aggregator's answer.
-        """
+        """Whether to skip the backward pass that begins now. Only a slow rank waits for the answer."""
         self.end_forward()  # Lightning's manual optimization calls backward inside forward
         if self._collectives_after_forward in (None, count_collectives()):
             self._end("forward")  # the loss function
@@ -376,10 +338,7 @@ class Reporter:
         return permitted
 
     def end_backward(self, *, skipped: bool) -> None:
-        """Record the time of the backward pass, which was computed or `skipped`.
-
-        Call it when the gradients are computed, before DDP waits for its all-reduces.
-        """
+        """Record the backward pass once the gradients are computed, before DDP waits for its all-reduces."""
         self.host.phase = "waiting"
         if skipped:
             self.timer.end("backward")
@@ -398,12 +357,10 @@ class Reporter:
         iteration: Tensor | None = None,
         ddp: bool = True,
     ) -> None:
-        """Report a finished forward and backward pass to the aggregator, and start counting the next.
+        """Report a finished pass, and start counting the next.
 
-        `last` says that it ends its iteration, `skipped` that its backward pass was left out, and `skippable`
-        that it could have been, with the aggregator's permission. `data_flaw` and `dataset_length` are the
-        fields of `Done`. `iteration` is the highest iteration number in any rank, if the ranks have exchanged
-        theirs. `ddp` is False if the script has no DDP model.
+        `last` says that it ends its iteration, and `skippable` that the aggregator could have had it skipped.
+        `iteration` is the highest in any rank, if the ranks have exchanged theirs.
         """
         self._check_input()
         done = Done(
@@ -444,23 +401,17 @@ class Reporter:
             self._has_injected = False
 
     def _check_input(self) -> None:
-        """Note whether the first dimension of the model's input agrees with the script's data loaders.
-
-        It does not if sequences come first or are packed. After a full batch, a shorter one may end an epoch.
-        """
+        """Note whether the input's first dimension is the batch, which it is not for packed sequences."""
         sizes = self.loader_batch_sizes
         is_full = not sizes or self._examples in sizes
+        # After a full batch, a shorter one may end an epoch.
         is_short = self._input_is_batch and self._examples < max(sizes, default=0)
         self._input_is_batch = self._examples > 0 and (is_full or is_short)
 
     def _copy_to_host(self, loss: Tensor | None) -> Tensor | None:
-        """Start copying a scalar loss to the CPU without blocking; return None for any other loss.
-
-        A loss on another GPU than the timer's is not copied, as only the timer's event tells when a copy is
-        done.
-        """
         if type(loss) is not Tensor or loss.numel() != 1 or not loss.is_floating_point():
             return None
+        # Only the timer's event tells when a copy is done, so a loss on another GPU is left out.
         if loss.is_cpu or loss.device == self.timer.device:
             return loss.detach().to("cpu", non_blocking=True)
         return None
@@ -474,12 +425,7 @@ class Reporter:
         self.timer.end(phase, then)
 
     def _end_other(self) -> None:
-        """End the time between backward and the next forward.
-
-        It counts as waiting if the rank synchronized with its GPU to ask the aggregator for a skip of its
-        latest backward pass, and was refused. The GPU's queue was then empty, so its idle time says nothing
-        about this rank's speed.
-        """
+        # A refused request to skip has emptied the GPU's queue, so its idle time says nothing of its speed.
         self.timer.end("waiting" if self._waited_for_gpu else "other")
 
     def _end_wait(self, place: Literal["other", "buffers", "forward"], name: str) -> None:
@@ -493,10 +439,7 @@ class Reporter:
         self._waited_after_forward = True
 
     def _ready_sender(self) -> Callable[[], None]:
-        """Return a function that tells the aggregator that this rank is ready for its current backward pass.
-
-        It reads the forward time only when it is called, as the device may not have that yet.
-        """
+        """The function reads the forward time only when it is called, as the device may not have it yet."""
         iteration = self.iteration
         index = self.index
         return lambda: self.connection.send(Ready(iteration, index, self.timer.seconds["forward"]))

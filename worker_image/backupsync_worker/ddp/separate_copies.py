@@ -71,10 +71,7 @@ class SeparateCopyCheck:
         self._seen_backend = _latest_backend()
 
     def look_for_group(self, exchanged: object = None) -> None:
-        """End the check if there is a process group now. The script may destroy it later.
-
-        `exchanged` holds the tensors that the script is about to exchange with other ranks, if any.
-        """
+        """End the check if there is a process group now. `exchanged` is what the script is about to send."""
         if self._is_decided or not dist.is_initialized():
             return
         self._seen_backend = _latest_backend()

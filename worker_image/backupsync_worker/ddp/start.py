@@ -63,10 +63,7 @@ job in that time, before rank 0 saves its copy as the result."""
 
 
 def launcher_rank() -> str | None:
-    """Return the rank that torchrun, Slurm or MPI gave this process.
-
-    Return None if none of them started it, or if it is a child process of `multiprocessing`.
-    """
+    """Return the rank from torchrun, Slurm or MPI, or None, also in a child of `multiprocessing`."""
     if multiprocessing.parent_process():
         return None
     # sbatch also sets SLURM_PROCID, for a script that srun has not started.
@@ -171,10 +168,7 @@ class Rank:
             after_import("torch", watch)
 
     def stop_connecting(self) -> None:
-        """Never reconnect to the aggregator, because this rank is being stopped.
-
-        The aggregator may already expect the restarted ranks.
-        """
+        """Never reconnect while being stopped: the aggregator may already expect the restarted ranks."""
         self.connection.say_goodbye(finished=False, prints=False)
 
     def activity(self) -> Activity:
@@ -183,19 +177,12 @@ class Rank:
         return Activity(trains=has_trained or self._host.fetched_at > 0, is_idle=self.monitor.is_idle())
 
     def check_rdma(self, where: str) -> None:
-        """Warn if NCCL cannot use this machine's RDMA devices; `where` names the worker or node.
-
-        Call this before the user's script runs, because the script may fail.
-        """
+        """Warn if NCCL cannot use RDMA. Call this before the script runs, because the script may fail."""
         if warning := rdma_warning(where):
             self.connection.warn(warning)
 
     def _check_torch_version(self, _: Done) -> None:
-        """Warn once if the installed version of torch is untested.
-
-        This runs after the first backward pass, because a process that only starts the ranks must not warn
-        too.
-        """
+        """Warn only after a backward pass, so that a process that merely starts the ranks does not."""
         if not self._has_checked_torch:
             self._has_checked_torch = True
             if warning := untested_torch_warning(sys.modules["torch"].__version__):
@@ -211,11 +198,7 @@ class Rank:
         return self.hooks.reporter.timer.unfinished if self.hooks else ""
 
     def _report_own_standstill(self, position: Position) -> None:
-        """Print the stack of this rank if it seems to hang, since no aggregator is connected to report that.
-
-        `position` says where the rank is in its code, and for how long it has been there. A process that only
-        starts the ranks prints nothing.
-        """
+        """Print the stack of a rank that seems to hang, when no aggregator is connected to report it."""
         place = describe_place(position)
         if position.still_seconds < HANG_SECONDS or place in self._reported_places:
             return
@@ -276,11 +259,10 @@ class Rank:
             self._warn_unused(fact, USE_DDP)
 
     def close(self, *, finished: bool, watches_exit: bool = False) -> None:
-        """Send the aggregator this rank's last reports, and close the connection unless `watches_exit`.
+        """Send the last reports. `finished` says that the script has ended without an error.
 
-        `finished` says that the script has ended without an error. With `watches_exit`, heartbeats go on
-        while Python waits for the script's threads and exit functions, and the caller must close the
-        connection later.
+        With `watches_exit`, heartbeats go on while Python waits for the script's threads and exit functions,
+        and the caller must close the connection later.
         """
         if self.hooks is not None:
             if finished and self.hooks.separate_copy is not None:
@@ -302,11 +284,10 @@ class Rank:
 def in_job(
     launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoReturn], version: OwnVersion | None
 ) -> Iterator[None]:
-    """Run the block, which runs the user's script, as one rank of a BackupSync DDP job.
+    """Run the block as one rank of a DDP job, with the hooks and a connection to the aggregator.
 
-    This installs the hooks in torch and connects to the aggregator, and sends the last reports afterwards.
-    `stop` handles requests to stop this rank, and is told of the end of each step. `refuse` fails the job
-    with a message. `version` is that of a job whose ranks can restart. Raises BackupSyncError.
+    `refuse` fails the job with a message. `version` is that of a job whose ranks can restart. Raises
+    BackupSyncError.
     """
     spec = launch.parsed_job.spec
     aggregation = spec.aggregation
@@ -401,11 +382,8 @@ def _no_handler(rank: int) -> Remark:
 
 
 def _close_in(pid: int, connection: Connection) -> None:
-    """Close the connection to the aggregator at exit, unless this is a forked child of process `pid`.
-
-    The connection's thread would abort the process if it were inside torch while Python shuts down.
-    """
     if os.getpid() == pid:
+        # The connection's thread would abort the process if it were inside torch while Python shuts down.
         connection.close()
 
 
@@ -418,10 +396,7 @@ def _export(metrics: WorkerMetrics, done: Done) -> None:
 
 
 def run_script(target: str, argv: Sequence[str], *, module: bool, source: bytes | None = None) -> None:
-    """Run `python TARGET ARGV` or `python -m TARGET ARGV` in this process.
-
-    A script's `source`, if given, runs in place of its file's.
-    """
+    """Run `python [-m] TARGET ARGV` in this process, with any `source` in place of the script's file."""
     sys.argv = [target, *argv]
     if module:
         prepend_import_path(Path.cwd())

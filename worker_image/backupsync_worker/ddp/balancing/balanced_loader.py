@@ -131,10 +131,7 @@ class BalancedLoader:
 
     @property
     def weight(self) -> float:
-        """The factor by which the script must multiply each loss of the batch that it fetched last.
-
-        It is this rank's batch size divided by the mean size in all ranks.
-        """
+        """The factor on each loss of the latest batch: this rank's batch size over the mean of all ranks."""
         if self._weight is None:
             raise BackupSyncError(
                 "the ranks cannot agree on their batch sizes, because torch's store has failed; "
@@ -159,10 +156,7 @@ class BalancedLoader:
                 target.set_epoch(epoch)
 
     def skip_first_batches(self, count: int) -> None:
-        """Make the next loop over the loader skip `count` batches without loading them.
-
-        `len()` is unchanged.
-        """
+        """Make the next loop skip `count` batches without loading them. `len()` is unchanged."""
         if not isinstance(count, Integral) or not 0 <= count <= len(self):
             raise BackupSyncError(
                 f"skip_first_batches({count!r}): pass the number of this epoch's batches that have been "
@@ -207,11 +201,7 @@ class BalancedLoader:
         return self._iterate(iter(self._divided), balancer, epoch)
 
     def _start(self) -> Balancer | None:
-        """Return the `Balancer`, which chooses the batch sizes, and create it if necessary.
-
-        Return None until there are several ranks in DDP mode. A script may turn that on, or create its
-        process group, after its loader.
-        """
+        """Create the balancer late: a script may enable DDP mode or form its group after its loader."""
         if self._balancer:
             return self._balancer
         rank = Rank.current
@@ -262,11 +252,7 @@ class BalancedLoader:
         self._ended_at = reporter.backward_passes
 
     def _end_batch(self, balancer: Balancer, fetching: _Epoch | None) -> None:
-        """Record the script's last batch for timing the rank, and check how its loss was scaled.
-
-        The script must multiply the loss by `loader.weight`. `fetching` is the epoch from which it now
-        fetches the next batch; None at the start of an epoch.
-        """
+        """Time the last batch, and check its loss's weight. `fetching` is None at an epoch's start."""
         if self._current is None:
             return
         epoch, batch = self._current
@@ -386,10 +372,7 @@ class _Batches:
 
 
 class _TimedIndices(list[int]):
-    """A batch's list of indices, which also measures how long a loader process takes to load the batch.
-
-    The time runs from unpickling the indices to collating, so the dataset needs no wrapper.
-    """
+    """A batch's indices, timed from unpickling to collating, so that the dataset needs no wrapper."""
 
     _received: ClassVar[float] = 0.0
 

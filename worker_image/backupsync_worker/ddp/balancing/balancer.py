@@ -33,10 +33,7 @@ once their loaders have turned out to give different global batches."""
 
 
 class TrainedBatch(NamedTuple):
-    """A batch for which the script has read `loader.weight` and run a backward pass.
-
-    That weight is the factor on the loss that makes up for the ranks' unequal batch sizes.
-    """
+    """A batch for which the script has read `loader.weight` and run a backward pass."""
 
     size: int
     iterations: range
@@ -101,39 +98,26 @@ class Balancer:
 
     @property
     def _store(self) -> Any:
-        """The current default store of torch.distributed, with this balancer's key prefix.
-
-        It is not cached: a store that outlived its process group would give the script's next group the old
-        addresses.
-        """
+        # Not cached: a store that outlived its process group would give the next group the old addresses.
         c10d: Any = dist.distributed_c10d
         return c10d.PrefixStore(self._prefix, c10d._get_default_store())
 
     def trained_epochs(self) -> int:
-        """Count the epochs in which the script has trained: it read `loader.weight`, and then ran backward.
-
-        That weight is the factor on a batch's loss. The count is the same in all ranks, even if one of them
-        has also evaluated or run backward passes alone.
-        """
+        """Count the epochs that have been trained. All ranks agree, even if one has also run passes alone."""
         if self._passes_at_weight < self.reporter.backward_passes:
             self._trained_epochs = max(self._trained_epochs, self._epoch_at_weight + 1)
         return self._trained_epochs
 
     def on_weight(self, epoch: int) -> None:
-        """Note that the script has read `loader.weight` for a batch of `epoch`, before its backward pass.
-
-        That weight is the factor on the batch's loss, so reading it shows that the script trains in this
-        epoch.
-        """
+        """Note that the script has read `loader.weight` for a batch of `epoch`, before its backward pass."""
         self.trained_epochs()  # counts the epoch of the previous weight before it is replaced
         self._epoch_at_weight = epoch
         self._passes_at_weight = self.reporter.backward_passes
 
     def sizes(self, key: str) -> list[int] | None:
-        """Return every rank's batch size for some batches of an epoch; None if torch's store has failed.
+        """Return every rank's size for the batches named `key`, or None if the store has failed.
 
-        `key` names those batches in the store, and is the same in all ranks. The first rank that asks for a
-        key fixes its sizes for all. Without a process group, the sizes are equal.
+        The first rank that asks for a key fixes its sizes for all.
         """
         equal = [self._limits.batch_size] * len(self._ranks)
         if not dist.is_initialized():
@@ -147,18 +131,12 @@ class Balancer:
             return None
 
     def announce_order(self, order: str) -> None:
-        """Record in torch's store which order of examples this rank draws, so that the ranks can compare.
-
-        The rank need not train on these batches.
-        """
+        """Record which order of examples this rank draws, whether or not it trains on them."""
         with suppress(RuntimeError, ValueError):  # the store or the process group may be gone
             self._store.set(f"orders/{order}/{self._rank}", "drawn")
 
     def add(self, batch: TrainedBatch) -> None:
-        """Record a batch that this rank has trained on, and write its finished steps' times to torch's store.
-
-        Rank 0 then also computes new batch sizes.
-        """
+        """Record a batch and publish the times of finished steps. Rank 0 then also computes new sizes."""
         self._steps[-1].append(batch)
         if batch.iterations:
             self._steps.append([])
@@ -191,10 +169,8 @@ class Balancer:
     def _compare_order(self, order: str) -> None:
         """Go back to equal batch sizes, with a warning, unless all ranks have shuffled the examples alike.
 
-        `order` identifies this rank's order of examples. With equal sizes, each rank gets the batches of its
-        original loader. Call this after a step with the order has finished: every rank took part in that, so
-        it has recorded its order in torch's store. A rank with another length or batch size has another key
-        prefix, and so counts as different too.
+        Call this after a step with the order has finished, since every rank has announced its own by then. A
+        rank with another length or batch size has another key prefix, and so counts as different too.
         """
         if order in self._compared_orders:
             return
@@ -223,10 +199,7 @@ class Balancer:
             self._store.set(f"times/{self._rank}", json.dumps(list(self._reported)))
 
     def _decide(self) -> None:
-        """In rank 0, compute new batch sizes from the ranks' step times, and write them to torch's store.
-
-        They are written only once every rank has reported several step times.
-        """
+        """In rank 0, publish new batch sizes once every rank has reported several step times."""
         keys = [f"times/{rank}" for rank in self._ranks]
         if not self._store.check(keys):
             return

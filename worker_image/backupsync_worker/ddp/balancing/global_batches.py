@@ -40,11 +40,7 @@ class Order(NamedTuple):
 
 
 def checked_batch_sampler(loader: Any) -> BatchSampler:
-    """Return the loader's batch sampler, after checking that `balance()` can work with the loader.
-
-    `balance()` moves examples from slow DDP ranks to faster ones. So this raises BackupSyncError unless every
-    rank can compute which examples all the others read.
-    """
+    """Raise BackupSyncError unless every rank can compute which examples all the others read."""
     if not iterates_as(loader, DataLoader):
         raise _refusal(
             "loader",
@@ -73,7 +69,6 @@ def checked_batch_sampler(loader: Any) -> BatchSampler:
 def has_usable_sampler(batches: Any) -> bool:
     """Whether a loader with this batch sampler could use `balance()` without losing any behavior.
 
-    `balance()` moves examples from slow DDP ranks to faster ones, which needs a batch size of at least 2.
     None of the sampler's code is run, so the answer for a custom sampler is False. Torch's default samplers
     count if a framework has wrapped their batch sampler to divide it among the ranks, because a
     DistributedSampler can replace them.
@@ -160,10 +155,7 @@ def world_size() -> int:
 
 @contextmanager
 def restored_random_state() -> Iterator[None]:
-    """Restore the random state of Python, NumPy and torch after the block.
-
-    A sampler may draw from these generators, or seed them.
-    """
+    """Restore the generators of Python, NumPy and torch, which a sampler may draw from or seed."""
     python_state = random.getstate()
     numpy_state = np.random.get_state()
     try:

@@ -54,10 +54,7 @@ _log = logging.getLogger(__name__)
 
 
 class Agent(LocalElasticAgent):
-    """torchrun's elastic agent for one worker, which starts the script in each of its processes.
-
-    Call `run` in another thread than the other methods.
-    """
+    """The elastic agent of one worker. Call `run` in another thread than the other methods."""
 
     def __init__(self, launch: WorkerLaunch, spec: JobSpec, files: RankFiles) -> None:
         _silence_torch_elastic()
@@ -94,27 +91,18 @@ class Agent(LocalElasticAgent):
         self._copy = role_of(launch)
 
     def request_stop(self, *, interrupt: bool = False) -> None:
-        """Ask for the ranks of all workers to be stopped with a signal. It does not wait for that.
-
-        The signal is SIGTERM, or SIGINT if any call has passed `interrupt` before the agent begins the stop.
-        """
+        """Ask for all workers' ranks to be stopped with SIGTERM, or SIGINT if any call passes `interrupt`."""
         self._was_told_to_stop = True
         if interrupt:
             self._stop_signal = signal.SIGINT
         self._stop_time = self._stop_time or time.time()
 
     def has_stopped(self) -> bool:
-        """Whether a stop was requested and none of this worker's ranks is running.
-
-        `run` may still wait for other workers.
-        """
+        """Whether this worker's ranks have ended after a stop request. `run` may still wait for others."""
         return self._stop_time is not None and not self._has_processes
 
     def exit_code(self) -> int | None:
-        """Return the worker's exit code once its ranks have ended or it was told to stop.
-
-        Return None if the ranks could not be started. If files were not copied, also report why.
-        """
+        """Return the exit code, or None if the ranks never started. Report a failed copy of files."""
         if self._exit_code is None and self._stop_time:
             return Exit.RESTART
         if self._exit_code == Exit.SUCCESS and self._copy is not None and self._copy.problem:
@@ -147,10 +135,9 @@ class Agent(LocalElasticAgent):
         return result
 
     def _exit_barrier(self) -> None:
-        """Replace torchrun's exit barrier, so that only worker 0 waits for the other workers to finish.
+        """Let only worker 0, which hosts the store, wait for the others, so that they free their GPUs.
 
-        Worker 0 hosts torch's rendezvous store. The others exit at once, and free their GPUs. If files
-        must be copied to worker 0's volume, that copy is the barrier.
+        If files must be copied to worker 0's volume, that copy is the barrier.
         """
         store: Any = self.get_worker_group().store
         if self._copy is not None:
@@ -164,10 +151,7 @@ class Agent(LocalElasticAgent):
                 store.wait(keys, _STORE_TIMEOUT)
 
     def _wait(self, pids: dict[int, int], agreement: StopAgreement) -> dict[int, int | None]:
-        """Wait until a rank has failed, all have exited, or a stop begins; return the exit codes by rank.
-
-        The code of a rank that still runs is None.
-        """
+        """Wait until a rank has failed, all have exited, or a stop begins. A running rank's code is None."""
         while True:
             codes = {rank: _exit_code_of(pid) for rank, pid in pids.items()}
             if agreement.signal is not None:
@@ -179,11 +163,7 @@ class Agent(LocalElasticAgent):
             time.sleep(POLL_SECONDS)
 
     def _stop(self, pids: dict[int, int], agreement: StopAgreement) -> None:
-        """Wait until this worker's ranks have exited; signal those that do not reach their last step in time.
-
-        `pids` maps each rank to its process ID. Normally each rank signals itself, after the step on which
-        all workers have agreed to stop through `agreement`.
-        """
+        """Wait for the ranks to exit, and signal those that do not reach the agreed step in time."""
         number = agreement.signal or self._stop_signal
         agreement.signal = number
         deadline = time.monotonic() + self._step_seconds
@@ -217,9 +197,8 @@ class Agent(LocalElasticAgent):
     def _signal(self, rank: int, pid: int, number: signal.Signals, request: int) -> bool:
         """Send a rank the signal `number`; return False if it has exited or was already signalled.
 
-        Normally only the rank's own process gets it, and not its data loaders. The whole process group gets
-        it if the rank has answered the stop request numbered `request` by saying that it does not train,
-        because the training may then be in a child process.
+        Its data loaders are spared, unless the rank has answered `request` by saying that it does not train.
+        The training may then be in a child process, so the whole group gets the signal.
         """
         if _exit_code_of(pid) is not None or not self._files.stop.claim_signal(rank):
             return False
@@ -231,11 +210,7 @@ class Agent(LocalElasticAgent):
         return True
 
     def _report(self, pids: dict[int, int], codes: dict[int, int | None]) -> int:
-        """Write the ranks' first failure as the pod's termination message; return the worker's exit code.
-
-        `codes` has each rank's exit code, or None if it was still running. If the ranks were told to stop,
-        `codes` is from the moment before the stop began.
-        """
+        """Report the first failure and return the worker's exit code. `codes` are from before any stop."""
         if refusal := self._files.refusal():
             _log.error("%s", refusal)
             write_termination_message(refusal)
@@ -266,11 +241,7 @@ class Agent(LocalElasticAgent):
         return [failure for failure in failures if failure]
 
     def _report_stop(self, codes: Mapping[int, int | None]) -> None:
-        """After a requested stop, write the termination message, if there is anything to report.
-
-        It says if the worker only stopped because others did, and if its script failed instead of saving.
-        `codes` maps each rank to its exit code.
-        """
+        """Report if the worker only stopped because others did, or if its script failed instead of saving."""
         lines = [] if self._was_told_to_stop else [STOPPED_WITH_OTHERS]
         failures = [
             failure
@@ -288,10 +259,7 @@ class Agent(LocalElasticAgent):
 
 
 def _exit_code_of(pid: int) -> int | None:
-    """Return a child's exit code as `subprocess` does, or None while it runs, without reaping it.
-
-    torch must reap the child itself.
-    """
+    """Return a child's exit code as `subprocess` does, but leave it to torch to reap the child."""
     status = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     if status is None:
         return None

@@ -37,11 +37,8 @@ long. Python code hands over the GIL within milliseconds, so none has run in tha
 
 
 def worker_credentials(launch: WorkerLaunch, spec: JobSpec, proof: type[RankProof]) -> Credentials:
-    """Return the credentials with which a DDP worker's torchrun agent or supervisor joins the aggregator.
-
-    `proof` is the type of the authentication message, which tells the two apart. Neither process is a rank
-    itself, so they identify themselves by the worker's first rank.
-    """
+    """Return the credentials of a worker's agent or supervisor, which `proof` tells apart."""
+    # Neither is a rank itself, so both use the worker's first rank.
     rank = launch.rank * spec.worker.process_count
     wire = spec.aggregation.wire
     return Credentials(launch.endpoint, launch.uid, launch.key(), rank, launch.attempt, wire, proof)
@@ -49,10 +46,7 @@ def worker_credentials(launch: WorkerLaunch, spec: JobSpec, proof: type[RankProo
 
 @contextmanager
 def agent_connected(launch: WorkerLaunch, spec: JobSpec, directory: Path) -> Iterator[Connection]:
-    """Connect a worker's torchrun agent to the aggregator during the block.
-
-    It sends heartbeats, and on request the stack of a rank that is blocked.
-    """
+    """Connect the agent during the block, for heartbeats and the stacks of blocked ranks."""
     connection = Connection()
     connection.heartbeat = Heartbeat
     connection.read_stack = partial(_read_stack, directory)

@@ -41,10 +41,7 @@ _log = logging.getLogger(__name__)
 
 
 def main(launch: WorkerLaunch) -> int:
-    """Run a DDP worker, which starts the script's ranks, and return the worker's exit code.
-
-    That is one of BackupSync's own codes, or 128 plus a signal's number, and never the script's own.
-    """
+    """Run a DDP worker. Its exit code is BackupSync's own or 128 plus a signal, never the script's."""
     with saved_output(launch) as output:
         code = _run_worker(launch, output)
     if code == 128 + signal.SIGKILL:  # as an exit code it would mean out of memory, which the backend decides
@@ -90,12 +87,9 @@ def _gpu_problem(spec: JobSpec, launch: WorkerLaunch) -> str:
 
 
 def _gpu_problem_in_child(spec: JobSpec, launch: WorkerLaunch) -> str:
-    """Return an error message if torch cannot use the worker's GPUs, and else "".
-
-    The check runs in a child process. If this process initialized CUDA, its later forks could not use it.
-    """
     if not launch.gpus:
         return ""
+    # If this process initialized CUDA, its later forks could not use it.
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("fork")) as pool:
         return pool.submit(_gpu_problem, spec, launch).result()
 
@@ -115,12 +109,7 @@ def _missing_program(program: ProgramSpec, directory: Path) -> str:
 
 
 def threads_for(spec: JobSpec, cpus: int, environment: Mapping[str, str], standalone: bool = False) -> str:
-    """Return the value of OMP_NUM_THREADS for the worker's ranks.
-
-    `training.threads` comes first, and then the value in `environment`. By default, as under torchrun, the
-    only rank of a node gets all its `cpus`, and several ranks get one thread each. With `standalone`, all
-    workers share one node, so the ranks of all of them count.
-    """
+    """Return OMP_NUM_THREADS for the worker's ranks, with the same default as under torchrun."""
     on_node = spec.worker.process_count * (spec.aggregation.total if standalone else 1)
     default = cpus if on_node == 1 else 1
     return str(spec.training.threads or environment.get("OMP_NUM_THREADS") or default)
@@ -156,10 +145,7 @@ def _run_agent(agent: Agent, launch: WorkerLaunch, connection: Connection, *, in
 
 
 def _wait_for_worker_zero(rank: int, host: str, port: int) -> None:
-    """Wait until worker 0's host name resolves and, in the other workers, until its store listens.
-
-    torch would retry ever more slowly, and log each try.
-    """
+    """Wait until worker 0 resolves and listens. torch would retry ever more slowly, and log each try."""
     logged_at = time.monotonic()
     while True:
         try:

@@ -62,10 +62,7 @@ def _cleans_up(process: Process) -> bool:
 
 
 def _kill_groups_at_end_of_input(directory: str, groups: Collection[int]) -> None:
-    """Kill the ranks' process groups once stdin, a pipe from the torchrun agent, ends or has a line.
-
-    If it ends without a line, the agent was killed, so its temporary `directory` is removed too.
-    """
+    """Kill the groups once the agent's pipe has a line, or ends because the agent was killed."""
     if not sys.stdin.readline():
         shutil.rmtree(directory, ignore_errors=True)
     kill_processes(lambda process: process.group in groups)

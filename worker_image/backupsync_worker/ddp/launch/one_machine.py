@@ -75,10 +75,7 @@ def watch_claimed_ranks(launch: WorkerLaunch, warn: Callable[[Remark], None]) ->
 
 
 def explain_missing_gpu(error: BaseException, launch: WorkerLaunch, world: int) -> None:
-    """If `error` says that the script chose a GPU that it cannot see, add a note on how to fix that.
-
-    The advice depends on the worker's launch configuration, and on the job's world size, `world`.
-    """
+    """If `error` says that the script chose a GPU that it cannot see, add a note on how to fix that."""
     if isinstance(error, SystemExit):  # Hydra and click catch the actual error
         error = error.__context__ or error
     if not _NO_SUCH_GPU.search(str(error)):

@@ -73,11 +73,7 @@ class Options(NamedTuple):
 
 
 def enable(options: Options) -> None:
-    """Turn on DDP mode in this process, as the implementation of `backupsync.ddp.enable`.
-
-    If it is already on, the options are ignored, unless the rank only monitors because of
-    `BACKUPSYNC_OBSERVE`.
-    """
+    """Implement `backupsync.ddp.enable`. If DDP mode is on and not passive, the options are ignored."""
     if isinstance(Rank.current, _OwnRank) and Rank.current.is_passive:
         _validate(options)
         Rank.current.activate(options)
@@ -96,11 +92,7 @@ def enable(options: Options) -> None:
 
 
 def observe(torch_version: str) -> str:
-    """Turn on monitoring in this process, without skipping backward passes, as `BACKUPSYNC_OBSERVE` asks.
-
-    It does nothing if no launcher such as torchrun has given the process a rank, or if DDP mode is already
-    on. Return a message if the version of torch prevents monitoring, and else "".
-    """
+    """Turn on passive monitoring in a rank. Return a message if this torch prevents that, and else ""."""
     if Rank.current is not None or launcher_rank() is None:
         return ""
     if untested := untested_torch_warning(torch_version):  # its hooks might raise in the script
@@ -161,11 +153,7 @@ def _processes_per_worker(world: int, options: Options) -> int:
 
 
 def _default_processes_per_worker(world: int, backups: int) -> int:
-    """Return how many of the `world` ranks form one worker by default: those of one node, or else 1.
-
-    A node is a worker if there are several with equally many ranks. Outside torchrun, there must also be more
-    nodes than backup workers (`backups`).
-    """
+    """A node is a worker if there are several with equally many ranks. Otherwise each rank is one."""
     local_world = int(os.environ.get("LOCAL_WORLD_SIZE") or _ranks_per_slurm_node(world))
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or world // local_world)
     if nodes <= 1 or local_world * nodes != world:
@@ -175,10 +163,7 @@ def _default_processes_per_worker(world: int, backups: int) -> int:
 
 
 def _ranks_per_slurm_node(world: int) -> int:
-    """Return the number of ranks on each Slurm node.
-
-    Return the world size if Slurm did not start the ranks, or its nodes have different numbers of them.
-    """
+    """Return `world` if Slurm did not start the ranks, or its nodes have different numbers of them."""
     if "," in os.environ.get("SLURM_TASKS_PER_NODE", ""):  # as in "4(x2),3"
         return world
     nodes = int(os.environ.get("SLURM_NNODES", "1"))
@@ -302,21 +287,15 @@ class _OwnRank(Rank):
         return beat
 
     def _start_search(self) -> threading.Thread:
-        """Return the thread that starts or finds the monitoring-only aggregator, starting it on first use.
-
-        This needs its own thread, because torch's store can block for a long time.
-        """
         with self._search_lock:
             if self._search is None:
+                # The store can block for a long time.
                 self._search = threading.Thread(target=self._find_observer, name="backupsync", daemon=True)
                 self._search.start()
             return self._search
 
     def _find_observer(self) -> None:
-        """Connect to the monitoring-only aggregator, however long that takes; rank 0 first starts it.
-
-        It gives up once the ranks start the full aggregator, which lets slow ranks skip backward passes.
-        """
+        """Start or await the monitoring-only aggregator, until the ranks start the full one."""
         import torch.distributed as dist  # noqa: PLC0415 -- the script has imported it
 
         from backupsync_worker.ddp.agreement import SharedAddress  # noqa: PLC0415
@@ -376,20 +355,14 @@ class _OwnRank(Rank):
                     self._marker.touch()
 
     def _claim_warnings(self) -> None:
-        """Find out through torch's store whether this is the one rank that prints BackupSync's warnings.
-
-        It can be any rank, since the script may not have enabled BackupSync in rank 0.
-        """
+        """Any rank may be the one that prints, since the script may not have enabled BackupSync in rank 0."""
         if self._pid is not None:  # at exit, the rank that hosts torch's store may be gone
             from backupsync_worker.ddp.agreement import claim_warnings  # noqa: PLC0415 -- it imports torch
 
             self._prints = claim_warnings()
 
     def _warn_unused(self, fact: str, remedy: str) -> None:
-        """Warn that DDP mode has had no effect.
-
-        The warning is printed, because there may be no aggregator.
-        """
+        """Print the warning, because there may be no aggregator."""
         self._claim_warnings()
         if self._prints:
             say(f"warning: {fact}; {remedy}")
@@ -415,8 +388,7 @@ class _OwnRank(Rank):
     def _connect(self, ddp: Any) -> None:
         """Start the aggregator in rank 0 and connect to it, once. All ranks must call this together.
 
-        Its port and a new secret key are broadcast through the process group of the DDP model `ddp`, and not
-        through torch's store, which anybody can read.
+        Its port and key are broadcast through the process group, since anybody can read the store.
         """
         if self._has_ddp_aggregator:
             return
@@ -443,11 +415,7 @@ class _OwnRank(Rank):
             self.connection.open(credentials)
 
     def _start_aggregator(self, world: int, options: Options, *, local: bool) -> str:
-        """Start the aggregator, and return its address, or "" if it has failed to start.
-
-        The address has its port, its key and, unless all ranks are `local`, its host. The aggregator runs as
-        a process, since a thread would compete for the GIL.
-        """
+        """Start the aggregator and return its address, or "". As a thread it would compete for the GIL."""
         local |= os.environ.get("LOCAL_WORLD_SIZE") == str(world)
         processes = _processes_per_worker(world, options)
         key = secrets.token_bytes(32)
@@ -483,10 +451,7 @@ class _OwnRank(Rank):
         return f"{port} {key.hex()} {host}"
 
     def exit(self) -> None:
-        """At the process's exit, disconnect from the aggregator.
-
-        The rank that has started the aggregator also stops it, and waits briefly while it prints its summary.
-        """
+        """Disconnect. The rank that has started the aggregator also stops it, and waits for its summary."""
         if self._pid != os.getpid():
             return
         self._pid = None

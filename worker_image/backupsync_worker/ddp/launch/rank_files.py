@@ -33,10 +33,7 @@ loses its library frames."""
 
 
 class RankFiles:
-    """The temporary directory that a worker's torchrun agent shares with its ranks for one run.
-
-    It holds their launch configuration, their failures, and the files with which they agree on a stop.
-    """
+    """The directory that an agent shares with its ranks, for their launch, failures and stop files."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -61,10 +58,7 @@ class RankFiles:
         return exists(self.directory / f"program-error-{rank}")
 
     def refuse(self, message: str) -> NoReturn:
-        """End this rank, and make its worker fail the job with `message`, without retries.
-
-        It raises no exception, because the script could catch that and train on.
-        """
+        """Fail the job for good by exiting, since the script could catch an exception and train on."""
         with suppress(OSError):  # the exit code still tells of the failure
             partial = self.directory / f"refusal-{os.getpid()}"
             partial.write_text(message, encoding="utf-8")
@@ -76,10 +70,7 @@ class RankFiles:
         return _read(self.directory / "refusal")
 
     def failure(self, rank: int, code: int | None) -> RankFailure | None:
-        """Return why a rank has failed, or None if it has not, as far as is known.
-
-        `code` is its exit code, or None while it runs or shuts down.
-        """
+        """Return why a rank has failed, if it has. `code` is None while it runs or shuts down."""
         if code == 0:
             return None
         recorded = parse_rank_failure(_read(self.directory / f"failure-{rank}"))
@@ -126,11 +117,7 @@ def _describe(error: BaseException) -> tuple[str, str]:
 
 
 def _with_traceback(cause: str, error: BaseException) -> tuple[str, str]:
-    """Return a one-line description of a rank's `error`, and its traceback.
-
-    The description starts with `cause`, such as "raised ValueError", followed by the script's line and the
-    error's text. A long traceback loses its library frames.
-    """
+    """Return one line that starts with `cause`, and the traceback, without library frames if it is long."""
     report = traceback.TracebackException.from_exception(error)
     text = _MARKERS.sub("", "".join(report.format()))
     frames = [(file, int(line)) for file, line in _FRAME.findall(text)]
@@ -143,13 +130,9 @@ def _with_traceback(cause: str, error: BaseException) -> tuple[str, str]:
 
 
 def _script_files(frames: list[tuple[str, int]]) -> set[str]:
-    """Return the files of a traceback's frames that belong to the user's own code.
-
-    If there are none, the program is taken to be an installed package, and the files of all packages but
-    torch and BackupSync are returned.
-    """
     files = {file for file, _ in frames if not file.startswith("<")}
     user_files = {file for file in files if is_user_file(Path(file))}
+    # Without a file of the user's, the program is taken to be an installed package.
     return user_files or set(filter(_OTHER_PACKAGE.search, files))
 
 
@@ -162,10 +145,7 @@ def _script_line(frames: list[tuple[str, int]]) -> str:
 
 
 def _summary(message: str) -> str:
-    """Return ": " and one shortened line of an error's text, or "" if the text is empty.
-
-    That is the first line, or the last one if a DataLoader has re-raised the error of its worker process.
-    """
+    """Return ": " and the first line, or the last if a DataLoader has re-raised its process's error."""
     lines = message.strip().splitlines()
     if not lines:
         return ""

@@ -48,10 +48,7 @@ starting."""
 
 
 def rdma_warning(where: str) -> Remark | None:
-    """Return a warning that lists what keeps NCCL from using this machine's RDMA devices, or None.
-
-    `where` names the worker or the node in the message.
-    """
+    """Return a warning that lists what keeps NCCL from using this machine's RDMA devices, or None."""
     devices = _devices()
     if not devices or _is_turned_off():
         return None
@@ -70,10 +67,7 @@ def rdma_warning(where: str) -> Remark | None:
 
 
 def use_tcp_if_rdma_must_fail() -> None:
-    """Set NCCL_IB_DISABLE=1 if too little memory can be locked for RDMA, unless the user has set it.
-
-    NCCL would otherwise choose RDMA, and then fail.
-    """
+    """Disable RDMA if too little memory can be locked, since NCCL would choose it and then fail."""
     if _devices() and not _can_lock(_TOO_FEW_LOCKED_BYTES):
         os.environ.setdefault("NCCL_IB_DISABLE", "1")
 
@@ -116,12 +110,8 @@ def _locking_problem() -> DeviceProblem | None:
 
 
 def _can_lock(size_bytes: int) -> bool:
-    """Whether this process may lock `size_bytes` of memory.
-
-    It tries a locked mapping, since only the kernel knows whether IPC_LOCK is in effect. A mapping without
-    access takes no memory.
-    """
     try:
+        # Only the kernel knows whether IPC_LOCK is in effect. A mapping without access takes no memory.
         mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | _MAP_LOCKED, prot=0).close()
     except OSError as error:
         return error.errno not in (errno.EAGAIN, errno.EPERM)

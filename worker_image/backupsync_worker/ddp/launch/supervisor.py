@@ -48,11 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 def launch_of_attempt(launch: WorkerLaunch, start: wire.StartRanks) -> WorkerLaunch:
-    """Return the launch configuration for restarting the ranks in the pod that was created with `launch`.
-
-    It takes from `start` the attempt number, which each restart of the ranks raises. On a cluster, it also
-    has a new rendezvous address.
-    """
+    """Return the pod's `launch` with the attempt of `start` and, on a cluster, a new rendezvous address."""
     launch = structs.replace(launch, attempt=start.attempt)
     if not launch.rendezvous_host:  # on one machine, no process of an earlier attempt can be left
         return launch
@@ -92,11 +88,7 @@ class _Link:
 
 
 class Supervisor:
-    """Keeps a DDP worker's pod alive, and starts or stops its ranks whenever the aggregator says so.
-
-    For each start of the ranks, it forks a process that calls `run_attempt`, which runs them under a torchrun
-    agent and returns the exit code.
-    """
+    """Starts and stops a pod's ranks as the aggregator says. Each start forks and calls `run_attempt`."""
 
     def __init__(
         self,
@@ -143,10 +135,7 @@ class Supervisor:
 
     @contextmanager
     def _connected(self) -> Iterator[_Link]:
-        """Connect to the aggregator for the block.
-
-        Do not fork in it: the connection's threads may hold locks.
-        """
+        """Do not fork in the block: the connection's threads may hold locks."""
         link = _Link(self._launch, self._spec)
         try:
             yield link
@@ -154,10 +143,7 @@ class Supervisor:
             link.connection.close()
 
     def _supervise(self, launch: WorkerLaunch) -> WorkerLaunch | None:
-        """Run the ranks once, and then wait for the command to restart them.
-
-        Return the launch configuration for that restart, or None if the pod has to end.
-        """
+        """Run the ranks once. Return the launch of their restart, or None if the pod has to end."""
         if launch is not self._launch:
             self._output.attempt = launch.attempt
             logs.configure(
@@ -211,10 +197,7 @@ class Supervisor:
             os._exit(code)
 
     def _await_agent(self, link: _Link, files: RankFiles) -> int:
-        """Carry out the aggregator's commands until the torchrun agent exits; return its exit code.
-
-        Requests to stop after a step are exchanged with the ranks through `files`.
-        """
+        """Carry out the aggregator's commands until the torchrun agent exits; return its exit code."""
         kill_at: float | None = None
         requested_stop: wire.StopAfterStep | None = None
         while (code := self._reap()) is None:
@@ -248,10 +231,7 @@ class Supervisor:
                 return 128 - code if code < 0 else code
 
     def _await_next_attempt(self, link: _Link) -> WorkerLaunch | None:
-        """Wait for the aggregator's command to start the ranks, and return their launch configuration.
-
-        Return None if the pod has to end instead.
-        """
+        """Return the launch with which to start the ranks, or None if the pod has to end."""
         link.silence.reset()
         while not self._is_terminated:
             if conflict := link.connection.version_conflict:
@@ -273,12 +253,9 @@ class Supervisor:
         return None
 
     def _forget_failure(self) -> None:
-        """Discard the exit code and message of the ranks' last run, unless the script failed to save.
-
-        The pod then exits like one that ran no ranks. The operator may already expect the result of the next
-        restart, and would mistake the old failure for it.
-        """
         if termination_message.SAVE_FAILED not in self._state.message:
+            # The operator may already expect the next attempt's result, and would take the old failure for
+            # it.
             self._state = structs.replace(self._state, exit_code=None, message="")
 
 

@@ -48,11 +48,7 @@ class Recording(NamedTuple):
     prove that, as NCCL records its first only once it has connected."""
 
     def awaited(self, *, waits_in_call: bool) -> Collective | None:
-        """Return the unfinished collective, send or receive that the rank waits for, or None.
-
-        `waits_in_call` says that the rank's stack ends in torch.distributed. Only then does a Gloo send or
-        receive count, since a script may post one and work on.
-        """
+        """Return the operation that the rank waits for. `waits_in_call` means it is in torch.distributed."""
         # On Gloo, a script may post a receive long before it needs the result, and work in the meantime.
         posted = [entry for entry in self.entries if _backend_of(entry) == _GLOO and entry.get("is_p2p")]
         awaited = [entry for entry in self.entries if entry not in posted]
@@ -62,10 +58,7 @@ class Recording(NamedTuple):
 
 
 class FlightRecorder:
-    """Reads the unfinished collectives from torch's flight recorders, and caches them.
-
-    Reading the entries holds the GIL for tens of milliseconds, so it is repeated only if needed.
-    """
+    """Caches the unfinished collectives, since reading them holds the GIL for tens of milliseconds."""
 
     def __init__(self) -> None:
         self._state: object = None
@@ -73,10 +66,7 @@ class FlightRecorder:
         self._read_at = 0.0
 
     def read(self, progress: int) -> Recording:
-        """Return the rank's unfinished collectives, from the cache if nothing has changed.
-
-        `progress` is a counter that changes whenever the rank starts an operation.
-        """
+        """Return the unfinished collectives. `progress` changes whenever the rank starts an operation."""
         started = _started_by_backend()
         if not started:
             return Recording([])
@@ -91,11 +81,7 @@ class FlightRecorder:
 
 
 def interpret(entries: list[Entry], started: dict[str, int], *, records_gloo: bool) -> Recording:
-    """Find the unfinished entries of torch's flight recorder, and whether it has missed a backend.
-
-    `started` has the number of collectives that each backend has started. `records_gloo` says that this
-    version of torch has a flight recorder for Gloo.
-    """
+    """Find the unfinished entries, and any backend that has `started` collectives without a record."""
     recorded = {_backend_of(entry) for entry in entries}
     if entries and records_gloo:  # before torch 2.16, Gloo counts sends and receives without recording them
         recorded.add(_GLOO)

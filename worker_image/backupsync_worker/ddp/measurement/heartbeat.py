@@ -75,10 +75,7 @@ class Stillness:
         return self._timer.seconds
 
     def update(self, now: float, work: object, place: object) -> None:
-        """Reset the timer if the rank has made progress, or has reached a new line (`place`) of its script.
-
-        `work` is any value that changes when the rank makes progress or fetches a batch.
-        """
+        """Reset the timer if `work` has changed, or `place` is a new line of the script."""
         self._timer.advance(now, _LONGEST_GAP)
         if work != self._work:
             self._work = work
@@ -177,19 +174,13 @@ class RankMonitor:
         return structs.replace(position, collective=awaited.name, group=awaited.group, number=awaited.number)
 
     def _poll_lasting_exception(self, stack: Stack) -> str:
-        """Describe the exception that the thread is handling, if the previous check saw it too; else "".
-
-        Libraries catch many exceptions in passing, so one sighting does not count.
-        """
         before = self._exception
         self._exception = _describe_exception(stack.exception)
+        # Libraries catch many exceptions in passing, so one sighting does not count.
         return before if before == self._exception else ""
 
     def _is_working(self) -> bool:
-        """Whether the training thread has changed its stack or fetched a batch in the last `IDLE_SECONDS`.
-
-        A thread that waits for other ranks does neither.
-        """
+        """A thread that waits for other ranks neither changes its stack nor fetches a batch."""
         return time.monotonic() - max(self._frames_changed_at, self._host.fetched_at) < IDLE_SECONDS
 
     def is_idle(self) -> bool:
@@ -199,8 +190,7 @@ class RankMonitor:
     def _poll_host_progress(self) -> bool:
         """Whether the rank has started a collective or finished an operation since the last call.
 
-        An operation is a collective, send, receive or backward pass. Starts are read from torch's sequence
-        numbers, which also count the collectives of DDP and of compiled code, which no hook sees.
+        torch's sequence numbers also count the collectives of DDP and of compiled code, which no hook sees.
         """
         started = started_collectives()
         operations = self._host.progress.operations
@@ -213,10 +203,7 @@ class RankMonitor:
         return has_started or has_finished
 
     def _poll_gpu_progress(self) -> bool:
-        """Whether a GPU has finished a collective since the last check.
-
-        A host that has run ahead is idle while its GPU works through the queued collectives.
-        """
+        """A host that has run ahead is idle while its GPU works through the queued collectives."""
         if not self.is_idle():
             return False
         before = self._finished_on_gpus
@@ -231,10 +218,7 @@ class RankMonitor:
 
 
 def position_of(frames: list[Frame]) -> Position:
-    """Describe a rank's stack for a report of a hang, without source code or values.
-
-    The result has the script's line, the formatted frames, and whether they are inside a data loader.
-    """
+    """Describe a rank's stack for a report of a hang, without source code or values."""
     script_frames = [frame for frame in frames if not _is_ours(frame)]
     outer = [frame for frame in script_frames[:-_INNERMOST] if user_line([frame])]
     shown = outer + script_frames[-_INNERMOST:]
@@ -252,11 +236,7 @@ def _is_ours(frame: Frame) -> bool:
 
 
 def _line_of(frames: list[Frame]) -> str:
-    """Return the file and line of the innermost frame in the user's own code.
-
-    If there is none, as in a program that is installed as a package, use the innermost frame outside
-    BackupSync. Return "" if there is none of those either.
-    """
+    """Return the innermost line of the user's code, or else outside BackupSync, or else ""."""
     if line := user_line(frames):
         return line
     others = [frame for frame in frames if not _is_ours(frame) and not frame.file.startswith("<")]
@@ -268,10 +248,7 @@ def _line_of(frames: list[Frame]) -> str:
 
 
 def _thread_that_delays_exit() -> Stack | None:
-    """Return the stack of a thread in the user's code that keeps Python from exiting, or None.
-
-    That is a non-daemon thread that still runs after the main thread has ended.
-    """
+    """Return a non-daemon thread that still runs the user's code after the main thread has ended."""
     if threading.main_thread().is_alive():
         return None
     stacks = read_stacks()
@@ -280,10 +257,7 @@ def _thread_that_delays_exit() -> Stack | None:
 
 
 def _describe_exception(exception: HandledException | None) -> str:
-    """Describe an exception by its type and line, or return "" if there is none or it is no error.
-
-    Its message is left out, because that may hold the user's data.
-    """
+    """Describe an error by its type and line. Its message may hold the user's data, and is left out."""
     if exception is None or issubclass(exception.kind, _CONTROL_FLOW):
         return ""
     name = printable(exception.kind.__name__[:100])
@@ -292,10 +266,7 @@ def _describe_exception(exception: HandledException | None) -> str:
 
 
 def _called_collective(frames: list[Frame]) -> str:
-    """Return the torch.distributed function in which a stack waits, or "" if there is none.
-
-    The stack is needed because the flight recorder may be off, and may lack `isend` and `irecv`.
-    """
+    """Read the call from the stack, since the flight recorder may be off or lack `isend` and `irecv`."""
     c10d_functions = [frame.function for frame in frames if frame.file.endswith("/distributed_c10d.py")]
     if c10d_functions:
         outermost = c10d_functions[0]

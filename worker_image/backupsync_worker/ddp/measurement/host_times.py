@@ -82,10 +82,7 @@ class HostTimes:
             self._gc[self.phase] += time.monotonic() - self._gc_began
 
     def sample(self, frames: list[Frame]) -> None:
-        """Count the script's line in a sample of the training thread's stack, to find where time goes.
-
-        Another thread calls this a few times per second.
-        """
+        """Count the script's line in a stack. Another thread calls this a few times per second."""
         phase = self.phase
         if phase == "other" or (phase == "forward" and self.after_model):
             # For an evaluation, name the call of the model, and not a line inside it.
@@ -116,18 +113,11 @@ class HostTimes:
         self.out_of_data |= self.loading.was_read_before(id(dataset))
 
     def _own_clock(self) -> float:
-        """Return the time on a clock for timing data loaders.
-
-        It stands still while the rank waits in a collective, and during garbage collections outside the
-        forward and backward passes.
-        """
+        """A clock for data loaders, which stands still in collectives and in collections between passes."""
         return time.monotonic() - self._gc["other"] - self.waited
 
     def complete(self, done: Done) -> Done:
-        """Return the report of a forward and backward pass with the CPU's measurements filled in.
-
-        They are then reset for the next pass.
-        """
+        """Fill in the CPU's measurements of a pass, and reset them."""
         began = self._completed_at
         self._completed_at = time.monotonic()
         loading = self.loading.take(done.iteration, self._completed_at - began)

@@ -115,10 +115,7 @@ class LoaderHooks:
 
 
 def can_balance(iterator: Any) -> bool:
-    """Whether to recommend `backupsync.ddp.balance` for the loader of this iterator. It does not raise.
-
-    That function gives slow ranks fewer examples, and needs torch's own DataLoader with a suitable sampler.
-    """
+    """Whether to recommend `backupsync.ddp.balance` for this iterator's loader. It does not raise."""
     if type(iterator) not in (_SingleProcessDataLoaderIter, _MultiProcessingDataLoaderIter):
         return False  # a loader of another library, which `balance` refuses
     with suppress(AttributeError, TypeError):  # a sampler of another library

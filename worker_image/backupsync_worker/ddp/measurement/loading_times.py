@@ -34,10 +34,7 @@ class _Reading:
 
 
 class LoadingTimes:
-    """Adds up how long a rank waits for each dataset, and tells training data from evaluation data.
-
-    Datasets are identified by their `id()`. The caller measures the times.
-    """
+    """Adds up the waits for each dataset, by its `id()`, and tells training data from evaluation data."""
 
     def __init__(self) -> None:
         self._readings: dict[int, _Reading] = {}
@@ -63,9 +60,8 @@ class LoadingTimes:
     def add_start(self, dataset: int, seconds: float, worker_seconds: float, new_workers: int) -> None:
         """Record a call of `iter(loader)` that took `seconds`, `worker_seconds` of them to start processes.
 
-        `dataset` is the `id()` of the loader's dataset. `new_workers` is the number of new loader processes,
-        on whose start a slow first batch is blamed. It is 0 if that batch may be slow for another reason, as
-        with an iterable dataset.
+        `new_workers` is the number of new loader processes, on whose start a slow first batch is blamed. It
+        is 0 if that batch may be slow for another reason, as with an iterable dataset.
         """
         reading = self._reading(dataset)
         reading.seconds += seconds
@@ -74,10 +70,7 @@ class LoadingTimes:
         self._starting[dataset] = new_workers
 
     def add_fetch(self, dataset: int, seconds: float, *, has_ended: bool) -> None:
-        """Record how long it took to fetch a batch from the dataset with this `id()`.
-
-        `has_ended` means that there was none left.
-        """
+        """Record the time of one fetch. `has_ended` means that there was no batch left."""
         reading = self._reading(dataset)
         reading.seconds += seconds
         reading.has_ended |= has_ended
@@ -91,10 +84,7 @@ class LoadingTimes:
                 reading.worker_start += max(0.0, seconds - batch_seconds)
 
     def take(self, iteration: int, pass_seconds: float) -> Loading:
-        """Return how long the rank has waited for training data since the last call, and reset the times.
-
-        Call it after each forward and backward pass. `pass_seconds` is the total time since the last call.
-        """
+        """Return and reset the waits for training data in a pass that took `pass_seconds` in all."""
         self._read_in = {
             dataset: read_in for dataset, read_in in self._read_in.items() if iteration - read_in <= RECENT
         }

@@ -6,10 +6,7 @@ from backupsync.wire.ddp_messages import Counts
 
 
 class Progress:
-    """Counts a rank's batches, backward passes and collectives, so that a hang can be detected.
-
-    The hooks write these counts, and the heartbeat's thread reads them.
-    """
+    """Counts of batches, backward passes and collectives, which the hooks write and the heartbeat reads."""
 
     def __init__(self) -> None:
         self.operations = 0
@@ -29,10 +26,7 @@ class Progress:
         dataset's `id()`. They may be for an evaluation."""
 
     def counts(self) -> Counts:
-        """Return the rank's numbers of training batches and backward passes.
-
-        They should be equal in all ranks, so a difference can explain a hang.
-        """
+        """Return the counts that should be equal in all ranks, so that a difference can explain a hang."""
         return Counts(batches=self._batches, backward_passes=self._backward_passes)
 
     def count_operation(self) -> None:
@@ -48,10 +42,7 @@ class Progress:
             self._other_batches[self._read_last] += 1
 
     def count_backward(self) -> None:
-        """Count a backward pass, and take the dataset that was read last to be the training dataset.
-
-        Call this when the pass begins, unless it is nested in another.
-        """
+        """Count an outermost backward pass as it begins, and take the dataset read last for training data."""
         self._backward_passes += 1
         if self._read_last is not None:
             self._training_data = self._read_last

@@ -67,10 +67,7 @@ class PhaseTimer:
             self._thread.start()
 
     def end(self, phase: Phase, then: Callable[[], None] | None = None) -> None:
-        """Count the time since the previous call as `phase`, and then call `then`.
-
-        On a GPU, the timer's thread does both once the GPU has finished the work queued so far.
-        """
+        """Count the time since the last call as `phase` and call `then`, once any GPU has got this far."""
         phases: list[Phase] = [phase]
         if phase == "forward" and self.after_model:
             phases.append("after_model")
@@ -87,10 +84,7 @@ class PhaseTimer:
 
     @contextmanager
     def also(self, phase: Phase, stream: Any) -> Iterator[None]:
-        """Add the duration of the block to `phase`, while it also counts towards the current phase.
-
-        On a GPU, the duration is measured on the CUDA stream `stream`.
-        """
+        """Add the block's duration, on a GPU in `stream`, to `phase` as well as to the current phase."""
         start = self._record(stream) if self._thread.is_alive() else None
         began = time.monotonic()
         try:
@@ -112,12 +106,10 @@ class PhaseTimer:
             self._thread.join(_CLOSE_SECONDS)
 
     def stretch(self, phase: Phase, step: InjectedStep, passes: int) -> None:
-        """Simulate a slow rank for `--inject`, by pausing at the end of a forward or backward phase.
+        """Pause for `--inject`, before `end(phase)`.
 
-        Call `end(phase)` afterwards, so that the pause counts as part of the phase. `step` describes the
-        slowdown. If it has a fixed step time, that is divided equally among the iteration's `passes`
-        micro-batches. Otherwise the measured time is multiplied by `step.factor`. The pause leaves out
-        `step.extra_seconds`, which is added when the script loads data.
+        A fixed step time is divided equally among the iteration's `passes`. `step.extra_seconds` is left out,
+        as it is added when the script loads data.
         """
         self.synchronize()
         before = self.seconds[phase]

@@ -68,10 +68,7 @@ class UnseenBackwardObserver:
         self._step_hook.callback(hook.remove)
 
     def stop(self) -> None:
-        """Stop watching the optimizers' steps for good.
-
-        Do not call this from an optimizer's hook, while torch iterates over the hooks.
-        """
+        """Stop for good. Do not call this from an optimizer's hook, while torch iterates over the hooks."""
         self._step_hook.close()
         if self._is_timing:
             self._is_timing = False
@@ -96,11 +93,7 @@ class UnseenBackwardObserver:
             self._reporter.connection.warn(observation_failed("iterations", error))
 
     def _record_step(self, optimizer: Optimizer) -> bool:
-        """Note a call of `optimizer.step()`, and return whether it ends an iteration.
-
-        Only one optimizer's steps do, and only if the rank has communicated since its previous step or is the
-        only rank.
-        """
+        """Whether this step ends an iteration. Only one optimizer's do, once any ranks have communicated."""
         is_captured = _uses_gpu() and torch.cuda.is_current_stream_capturing()
         if is_captured or is_inside_backward() or not dist.is_initialized():
             return False

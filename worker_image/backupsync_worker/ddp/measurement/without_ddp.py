@@ -48,10 +48,7 @@ _UNSEEN_WAITS: Final = Remark(
 
 
 class _Hook(partial[None]):
-    """A hook that BackupSync adds to a module for timing, and that is pickled as a no-op.
-
-    After an interruption, a script may save its model while the hook is still attached.
-    """
+    """A timing hook that is pickled as a no-op, since an interrupted script may save its model with it."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return getattr, (nullcontext(), "__exit__")
@@ -98,10 +95,7 @@ class StepObserver:
         self._messages_before = 0
 
     def backward(self, loss: Tensor, compute: Callable[[], None]) -> None:
-        """Time a backward pass of a script without a DDP model; `compute` runs that pass.
-
-        If `loss` is a plain scalar tensor, it is added to the loss that is reported for the iteration.
-        """
+        """Time `compute`, and add a plain scalar `loss` to the iteration's loss."""
         if not self._stopped:
             with self._guarded():
                 self._before_backward(loss)
@@ -117,20 +111,13 @@ class StepObserver:
         self.messages += 1
 
     def before_loader_start(self) -> None:
-        """Before a data loader starts, end the previous iteration if no hook on `optimizer.step()` can.
-
-        The loader's start then counts towards the iteration that gets its first batch.
-        """
+        """End the iteration if it is due, so that the loader's start counts towards the next one."""
         if self._active:
             with self._guarded():
                 self.end_if_due()
 
     def before_fetch(self) -> None:
-        """Before a batch is fetched, end the previous iteration if no hook on `optimizer.step()` can.
-
-        Repeated fetches without a backward pass show that the script is evaluating, so that time is not
-        counted as a forward pass of training.
-        """
+        """End the iteration if it is due. Fetches without a backward pass between them are an evaluation."""
         if self._active:
             with self._guarded():
                 self.end_if_due()
@@ -142,31 +129,21 @@ class StepObserver:
                     self._await_forward()
 
     def after_fetch(self, batch: object) -> None:
-        """In a script that uses torch.compile, start timing the forward pass once a batch is fetched.
-
-        Other scripts get a global forward hook for that, which compiled code must not see.
-        """
+        """Begin the forward pass in a compiled script, which must not see the global forward hook."""
         if self._active and self._compiled and self._host.phase == "other":
             with self._guarded():
                 self._begin_forward()
                 self._reporter.add_inputs(tensors_in(batch))
 
     def end_if_due(self) -> None:
-        """End and report the current iteration if no hook on `optimizer.step()` can do that.
-
-        That is so if the script has no optimizer, or one that is compiled or bypasses torch's hooks.
-        """
+        """End the iteration if the script has no optimizer, or one that is compiled or bypasses the hooks."""
         due = self._stepped_in_compiled_code or not self._has_optimizer
         if self._active and due and self._host.phase == "other":
             self._stepped_in_compiled_code = False
             self._end()
 
     def report_iteration(self, loss: Tensor | None) -> None:
-        """Report a finished iteration of a script without a DDP model to the aggregator.
-
-        All the time since the previous iteration counts as one forward and backward pass. `loss` is the
-        iteration's training loss, or None if it is unknown.
-        """
+        """Report all the time since the previous iteration as one pass."""
         self._reporter.switch("other")
         self._on_iteration()
         if self._reporter.iteration == WARM_UP and not self._reporter.has_waited and not is_only_rank():
@@ -230,10 +207,7 @@ class StepObserver:
             self._forward_hook.callback(hook.remove)
 
     def _patch_export(self, module: Any) -> None:
-        """Patch `torch.export` to first remove our global forward hook, which would fail a strict export.
-
-        `module` is the Python module `torch.export._trace`.
-        """
+        """Make `torch.export._trace` first remove our global forward hook, which fails a strict export."""
 
         def export(original: Function, /, *args: Any, **kwargs: Any) -> Any:
             self._forward_hook.close()
@@ -243,10 +217,7 @@ class StepObserver:
             Patch.DDP_STEPS.wrap(module, "_export", around(export))
 
     def _on_module(self, module: nn.Module, inputs: Any) -> None:
-        """A global forward pre-hook that starts timing the forward pass, and records the batch's size.
-
-        It removes itself once the model or one of its modules gets a tensor.
-        """
+        """The global hook that begins the forward pass. It removes itself once a module gets a tensor."""
         if torch.compiler.is_compiling() or not torch.is_grad_enabled() or not self._in_training_thread():
             return
         with self._guarded():
@@ -290,11 +261,7 @@ class StepObserver:
         self._reporter.before_forward(self._device, "")
 
     def _end(self) -> None:
-        """End the current iteration, and report it to the aggregator.
-
-        It goes on instead if it has had no backward pass, or the rank has not yet communicated with the other
-        ranks, as during gradient accumulation.
-        """
+        """Report the iteration, unless it still lacks a backward pass or communication with other ranks."""
         if not self._passes:
             return
         had_collective = self._collectives is None or self._collectives != count_collectives()
@@ -315,8 +282,5 @@ def _is_being_trained(module: nn.Module) -> bool:
 
 
 def has_instances(kind: type[Optimizer]) -> bool:
-    """Whether an optimizer of this class or a subclass has been created.
-
-    torch marks the `step` method of a class when it creates the first instance.
-    """
+    """Whether the class or a subclass has an instance. torch marks `step` when it creates the first."""
     return getattr(kind.step, "hooked", False) or any(map(has_instances, kind.__subclasses__()))

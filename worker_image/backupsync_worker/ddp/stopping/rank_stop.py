@@ -40,10 +40,7 @@ def has_handler(number: signal.Signals) -> bool:
 
 
 class RankStop:
-    """Stops a DDP rank's script with a signal such as SIGTERM, after a step that all ranks have agreed on.
-
-    It negotiates that step with the worker's torchrun agent, through files.
-    """
+    """Negotiates a rank's last step with its agent, and then signals the script."""
 
     def __init__(self, files: StopFiles, rank: int) -> None:
         self._files = files
@@ -61,9 +58,8 @@ class RankStop:
         return self._files.requested_signal() is not None or self._files.is_signalled(self._rank)
 
     def listen(self, activity: Callable[[], Activity], on_request: Callable[[], None] = lambda: None) -> None:
-        """Start a thread that answers the torchrun agent's stop requests with a step to stop after.
+        """Answer stop requests in a thread, as the script may be blocked by a rank that awaits all answers.
 
-        It needs a thread, as the script may be blocked by another rank that waits for all ranks to answer.
         The thread calls `activity` to learn whether this rank trains, and `on_request` once a stop is
         confirmed.
         """
@@ -71,11 +67,7 @@ class RankStop:
         threading.Thread(target=self._answer, args=arguments, name="backupsync-stop", daemon=True).start()
 
     def end_step(self, completed: int) -> None:
-        """Signal the script if the ranks have agreed to stop after this step.
-
-        Call it after each step, with the number of complete iterations. It may block until the ranks have
-        agreed, and may run the script's signal handler.
-        """
+        """Signal the script if this is the agreed step. It may block, and may run the script's handler."""
         with self._lock:
             self._completed = completed
             proposed = self._proposed
@@ -89,11 +81,7 @@ class RankStop:
             self._signal_script(request.signal)
 
     def _await_signal(self, number: int, completed: int) -> Request | None:
-        """Block until it is known whether the rank stops now, after `completed` iterations.
-
-        `number` is the sequence number of the stop request. Return that request if the rank stops, and None
-        if it trains on.
-        """
+        """Block until it is known whether the rank stops after `completed` iterations. None means no."""
         while not self._files.is_signalled(self._rank):
             request = self._files.current_request()
             if request is None or request.number != number:

@@ -26,11 +26,7 @@ class StepEnds:
         self._has_seen_step = False
 
     def after_backward(self) -> None:
-        """Call `on_end` at the end of a backward pass, unless a hook will do so after the optimizer's step.
-
-        Call it after each backward pass. The first call installs that hook for all optimizers. Calls from
-        inside backward, or from a thread other than the training loop's, do nothing.
-        """
+        """Call `on_end`, unless the hook on the optimizers' steps, which the first call installs, will."""
         if not self._in_training_loop():
             return
         if not self._has_hook:  # only now, so that it runs after the hook in which `without_ddp` counts
@@ -43,10 +39,7 @@ class StepEnds:
             self._on_end(self._reporter.iteration)
 
     def after_joined_iteration(self) -> None:
-        """Report the end of a training step for a rank that has run out of data and waits in DDP's `join()`.
-
-        Call it after each iteration of the other ranks, since this one takes no steps of its own.
-        """
+        """End a step for a rank that waits in DDP's `join()`, and so takes no steps of its own."""
         self._on_end(self._reporter.iteration)
 
     def _after_optimizer_step(self, *_: object) -> None:

@@ -47,11 +47,7 @@ class _CalledOffError(Exception):
 
 
 def agreed_iteration(proposals: Iterable[Proposal]) -> int | None:
-    """Return the iteration after which all ranks stop: the highest that any of them has proposed.
-
-    Return None if the ranks can get their stop signal at once: none of them is training or handles the
-    signal, and the stop can no longer be called off.
-    """
+    """Return the highest proposal, or None if the ranks can be signalled at once."""
     proposals = list(proposals)
     if not any(proposal.should_wait for proposal in proposals):
         return None
@@ -59,10 +55,7 @@ def agreed_iteration(proposals: Iterable[Proposal]) -> int | None:
 
 
 class StopAgreement:
-    """Agrees with the other workers' torchrun agents on the step after which all ranks stop.
-
-    Each agent has one. A thread makes all calls to torch's store, because they block while worker 0 is down.
-    """
+    """One agent's part in the agreement. A thread makes all store calls, which block if worker 0 is down."""
 
     def __init__(self, store: Any, files: StopFiles, worker: int, workers: int, ranks: Iterable[int]) -> None:
         self.signal: signal.Signals | None = None
@@ -90,10 +83,7 @@ class StopAgreement:
         self._thread.start()
 
     def leave(self, *, failed: bool) -> None:
-        """Tell the other agents that this worker's ranks have ended, so that no stop waits for them.
-
-        With `failed`, the others give up agreeing on a last step.
-        """
+        """Say that this worker's ranks have ended. With `failed`, the others give up agreeing on a step."""
         self._has_failed = failed
         self._leaving.set()
         self._thread.join(_LEAVE_SECONDS)
@@ -111,10 +101,7 @@ class StopAgreement:
         self.is_impossible = iteration is None
 
     def _agree(self) -> int | None:
-        """Wait until a stop is confirmed, and return the iteration after which all ranks stop.
-
-        Return None if the ranks should get their stop signal at once, without finishing a step.
-        """
+        """Wait for a confirmed stop, and return its iteration, or None to signal the ranks at once."""
         while True:
             self._wait_until(self._exchange_requests, _POLL_SECONDS)
             try:
@@ -127,10 +114,7 @@ class StopAgreement:
                 self.number += 1
 
     def _exchange_requests(self) -> bool:
-        """Return whether any worker's agent has requested a stop, as torch's store shows.
-
-        If this agent has been told to stop, it first writes its own request there.
-        """
+        """Publish this agent's stop request, if any, and return whether any agent has made one."""
         self._optional_stop = self._files.optional_stop()
         if self._optional_stop is not None:
             self._call_off_at = time.monotonic() + self._optional_stop.seconds
@@ -167,10 +151,7 @@ class StopAgreement:
         return [self._files.proposal(rank, self.number) for rank in self._ranks]
 
     def _propose_verdict(self) -> None:
-        """Write to torch's store whether the requested stop takes place, if this agent can tell.
-
-        The value is the signal's number, or that the stop is called off. The first agent to write decides.
-        """
+        """Write the signal's number, or that the stop is called off, if this agent can tell which."""
         command = self._optional_stop
         if self.signal is not None:
             verdict = str(int(self.signal))
@@ -189,10 +170,7 @@ class StopAgreement:
         return latest is None or latest.request != command.request
 
     def _check_verdict(self) -> bool:
-        """Return whether the agents have confirmed the requested stop, and if so tell this worker's ranks.
-
-        Raises _CalledOffError if they have called it off.
-        """
+        """Tell the ranks and return True once the stop is confirmed, or raise _CalledOffError."""
         if self._is_confirmed:
             return True
         if all(self._files.has_reached(rank, self.number) for rank in self._ranks):

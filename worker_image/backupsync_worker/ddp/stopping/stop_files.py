@@ -22,10 +22,7 @@ T = TypeVar("T")
 
 
 class Request(msgspec.Struct, frozen=True):
-    """A torchrun agent's request to its ranks to stop after a common step.
-
-    It names the signal that the script will then get.
-    """
+    """An agent's request to its ranks to stop after a common step."""
 
     signal: Signals
     number: int = 0
@@ -47,20 +44,13 @@ class Proposal(msgspec.Struct, frozen=True):
 
 
 class StopFiles:
-    """The files through which a worker's torchrun agent and its ranks agree on when to stop.
-
-    In its methods, `number` is the sequence number of a stop request. Writing raises OSError.
-    """
+    """The files of a stop. `number` is always the sequence number of a request. Writing raises OSError."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
     def request(self, request: Request | None) -> None:
-        """Write the torchrun agent's request that its ranks stop, or withdraw it with None.
-
-        The ranks answer with the step after which they can stop. A request that may still be withdrawn is
-        written again, with `is_confirmed`, once the stop is final.
-        """
+        """Write the request, or withdraw it with None. An optional one is written again once confirmed."""
         self._write("stop-request", request)
 
     def current_request(self) -> Request | None:
@@ -68,10 +58,7 @@ class StopFiles:
         return self._read("stop-request", Request)
 
     def requested_signal(self) -> Signals | None:
-        """Return the signal with which the script is being stopped.
-
-        Returns None if no stop is requested, or if the request may still be withdrawn.
-        """
+        """Return the signal of a stop that can no longer be withdrawn."""
         request = self.current_request()
         return request.signal if request is not None and request.is_confirmed else None
 
@@ -84,38 +71,23 @@ class StopFiles:
         return self._read(f"stop-{number}-proposal-{rank}", Proposal)
 
     def decide(self, iteration: int, number: int = 0) -> None:
-        """Tell this worker's ranks to stop once they have completed `iteration` iterations in total.
-
-        `number` is the sequence number of the stop request.
-        """
+        """Tell this worker's ranks to stop once they have completed `iteration` iterations in total."""
         self._write(f"stop-{number}-decision", iteration)
 
     def decision(self, number: int = 0) -> int | None:
-        """Return after how many iterations in total the ranks stop; None until that is agreed.
-
-        `number` is the sequence number of the stop request.
-        """
+        """Return after how many iterations in total the ranks stop; None until that is agreed."""
         return self._read(f"stop-{number}-decision", int)
 
     def mark_reached(self, rank: int, number: int) -> None:
-        """Tell the torchrun agent that a rank has completed the iteration after which it is to stop.
-
-        `number` is the sequence number of the stop request.
-        """
+        """Tell the agent that a rank has completed the agreed iteration."""
         (self._directory / f"stop-{number}-reached-{rank}").touch()
 
     def has_reached(self, rank: int, number: int) -> bool:
-        """Whether a rank has completed the iteration after which all ranks have agreed to stop.
-
-        `number` is the sequence number of the stop request.
-        """
+        """Whether a rank has completed the iteration after which all ranks have agreed to stop."""
         return exists(self._directory / f"stop-{number}-reached-{rank}")
 
     def claim_signal(self, rank: int) -> bool:
-        """Claim the right to send a rank its stop signal; return False if that was already claimed.
-
-        Both the rank and its torchrun agent may try, and the script must get only one signal.
-        """
+        """Return True only once per rank, since both the rank and its agent may try to signal the script."""
         try:
             (self._directory / f"signalled-{rank}").touch(exist_ok=False)
         except OSError as error:
@@ -131,18 +103,12 @@ class StopFiles:
         self._write("optional-stop", command)
 
     def optional_stop(self) -> StopAfterStep | None:
-        """Return the aggregator's command that this worker's ranks stop after a training step.
-
-        Returns None if there is none, or if it was withdrawn or has timed out.
-        """
+        """Return the aggregator's command to stop after a step, unless it was withdrawn or has timed out."""
         command = self._read("optional-stop", StopAfterStep)
         return command if command is not None and command.request > self.called_off() else None
 
     def call_off(self, command: StopAfterStep) -> None:
-        """Record that the command to stop after a step is cancelled, as when no step has ended in time.
-
-        The process that supervises the pod's ranks reports that to the aggregator.
-        """
+        """Cancel the command, as when no step has ended in time. The supervisor tells the aggregator."""
         self._write("called-off", command.request)
 
     def called_off(self) -> int:
