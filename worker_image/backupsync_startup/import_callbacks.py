@@ -12,10 +12,7 @@ _callbacks: "dict[str, list[Callable[[ModuleType], None]]]" = {}
 
 
 class _CallingFinder:
-    """An import hook that runs a module's `after_import` callbacks once the module has been executed.
-
-    It leaves finding the module to the other finders.
-    """
+    """Runs a module's `after_import` callbacks once it is executed, and leaves finding it to the others."""
 
     def find_spec(
         self, name: str, path: "Sequence[str] | None" = None, target: "ModuleType | None" = None

@@ -39,11 +39,7 @@ _STARTS_OWN_RANKS = (
 
 
 def observe_after_import() -> None:
-    """Arrange for BackupSync to measure this process's training, once the script imports torch.
-
-    That applies only to a process that a launcher has started as a rank. Any other gets a warning if it later
-    trains as a rank without being measured.
-    """
+    """Observe a launcher's rank once it imports torch. Any other process is warned if it becomes a rank."""
     has_rank = any(name in os.environ for name in _RANK_VARIABLES)
     is_child = os.environ.get(_LAUNCH_VARIABLE) == _launch()
     if has_rank and not is_child and not _starts_other_processes():
@@ -58,10 +54,7 @@ def _launch() -> str:
 
 
 def _starts_other_processes() -> bool:
-    """Whether this process is a launcher such as torchrun, or was spawned by `multiprocessing`.
-
-    It goes by the command line, because `parent_process()` is not set this early.
-    """
+    """Detect a launcher or a spawned child by the command line, as `parent_process()` is not set yet."""
     arguments = getattr(sys, "argv", [""])
     command = getattr(sys, "orig_argv", arguments)[-len(arguments) :]  # it names the module after -m
     program = command[0] if command else ""
@@ -70,10 +63,7 @@ def _starts_other_processes() -> bool:
 
 
 def _belongs_to_our_job() -> bool:
-    """Whether this process is BackupSync's client or aggregator, or a worker of a BackupSync job.
-
-    Such a process ignores `BACKUPSYNC_OBSERVE`, because its job decides how it runs.
-    """
+    """A job's processes ignore `BACKUPSYNC_OBSERVE`, because the job decides how they run."""
     is_ours = "backupsync_client" in sys.modules or "backupsync_aggregator" in sys.modules
     return is_ours or "BACKUPSYNC_WORKER" in os.environ
 
@@ -134,10 +124,7 @@ def _warn(problem: str) -> None:
 
 
 def _setup_problem(value: str, torch_version: str) -> str:
-    """Return why BackupSync cannot measure this process, without importing it; "" if nothing is wrong.
-
-    This checks the `value` of `BACKUPSYNC_OBSERVE`, and the versions of Python and torch.
-    """
+    """Return what is wrong with the variable's `value` or the versions, without importing BackupSync."""
     if value not in ("1", "true"):
         return f"{OBSERVE_VARIABLE} is {value!r}; set it to 1 or 0"
     if sys.version_info[:2] not in PYTHON_VERSIONS:

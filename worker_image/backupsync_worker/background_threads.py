@@ -20,10 +20,7 @@ _log = logging.getLogger(__name__)
 
 
 def report_thread_errors(succeeded: Callable[[], bool]) -> None:
-    """Install a hook that reports exceptions in threads as job warnings; Python only prints them.
-
-    It warns only if `succeeded()` is true at the time, which means that training has ended successfully.
-    """
+    """Report exceptions in threads as job warnings once training has `succeeded()`."""
     original = threading.excepthook
 
     def hook(failure: threading.ExceptHookArgs) -> None:
@@ -56,11 +53,7 @@ def finish_background_work(training_threads: Collection[threading.Thread]) -> No
 
 
 def _join_threads(training_threads: Collection[threading.Thread]) -> list[threading.Thread]:
-    """Wait for the script's non-daemon threads to end, and return those that were given up on.
-
-    The wait ends early once all remaining threads are among `training_threads`, which already ran during
-    training, and have been blocked for `BLOCKED_SECONDS`.
-    """
+    """Join the non-daemon threads, but give up on blocked `training_threads`, and return those."""
     blocked_for = 0.0
     main = threading.current_thread()
     while True:

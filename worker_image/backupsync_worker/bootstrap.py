@@ -92,10 +92,7 @@ def installed_version(name: str) -> str:
 
 
 def image_problems(python: str, glibc: bool, torch: str) -> list[str]:
-    """Return everything that keeps a worker from running in an image, each with its remedy.
-
-    `python` and `torch` are the image's versions, and `glibc` is whether its C library is glibc.
-    """
+    """Return everything that keeps a worker from running in an image, each with its remedy."""
     problems = []
     if python not in PYTHON_VERSIONS:
         problems.append(
@@ -123,11 +120,7 @@ def _has_glibc() -> bool:
 
 
 def _complete_environment(programs: Path, packages: Path) -> None:
-    """Set the environment variables that BackupSync's own image has, such as HOME, LOGNAME and PATH.
-
-    The pod's user usually has no name and no home directory in the user's image. `programs` and `packages`
-    are the `bin` and `site-packages` directories of the new virtual environment.
-    """
+    """Set the variables of our own image, as the pod's user usually has no name or home in this one."""
     if not os.access(os.environ.get("HOME", "/"), os.W_OK):
         os.environ["HOME"] = "/tmp"  # noqa: S108  the pod's own volume
     os.environ.setdefault("LOGNAME", "backupsync")  # torch names its cache directory after the user
@@ -158,11 +151,7 @@ def _create_virtual_environment(directory: Path) -> Path:
 
 
 def _install_backupsync(here: Path, packages: Path, dependencies: str) -> None:
-    """Install BackupSync, and each dependency that the image lacks or has in a version that is too old.
-
-    `here` is this script's directory, which has the wheels and the file `dependencies`. `packages` is the new
-    virtual environment's `site-packages`. The process exits if pip fails.
-    """
+    """Install BackupSync and each missing or outdated dependency from the wheels in `here`, or exit."""
     import zipfile  # noqa: PLC0415
 
     # Unpacked, because pip would keep another build of the same version that the image may contain.
@@ -177,11 +166,7 @@ def _install_backupsync(here: Path, packages: Path, dependencies: str) -> None:
 
 
 def _install_requirements(here: Path, packages: Path, requirements: list[str], torch: str) -> None:
-    """Install the program's requirements, without replacing the image's torch or breaking the worker.
-
-    `here` is this script's directory, `packages` the new virtual environment's `site-packages`, and `torch`
-    the image's torch version. The process exits if pip fails.
-    """
+    """Install the program's requirements without replacing torch or breaking the worker, or exit."""
     _say(f"installing {hide_secrets(', '.join(requirements))}")
     environment = {name: value for name, value in os.environ.items() if name not in _PIP_DESTINATIONS}
     environment.update(
@@ -234,10 +219,7 @@ def hide_secrets(text: str) -> str:
 
 
 def constraint_files(pip: list[str]) -> list[str]:
-    """Return the constraint files that a pip command gets from PIP_CONSTRAINT, or else from pip.conf.
-
-    `pip` is the command line that starts pip.
-    """
+    """Return the constraint files that the command `pip` gets from PIP_CONSTRAINT, or else pip.conf."""
     if os.environ.get("PIP_CONSTRAINT"):
         return os.environ["PIP_CONSTRAINT"].split()
     command = [*pip, "config", "list"]
@@ -250,8 +232,7 @@ def constraint_files(pip: list[str]) -> list[str]:
 def constraints_in(files: Iterable[str], parents: tuple[Path, ...] = ()) -> Iterator[str]:
     """Yield the lines of pip constraint files, and of the files that they include, without comments.
 
-    A file that cannot be read here, such as a URL, yields a `-c` line for pip. `parents` is the chain of
-    files that have included `files`, which resolves relative paths and stops cycles.
+    A file that cannot be read here, such as a URL, yields a `-c` line for pip.
     """
     for file in files:
         name = unquote(urlsplit(file).path) if file.startswith("file:") else file
@@ -280,11 +261,10 @@ def package_names(paths: Iterable[Path]) -> set[str]:
 
 
 def _outdated_constraints(lines: list[str], here: Path, packages: Path) -> list[str]:
-    """Return those of the image's pip constraints (`lines`) that must be ignored for the worker to run.
+    """Return the image's constraints that must be ignored for the worker to run.
 
-    They either constrain a package that this script has just installed into the directory `packages`, or pin
-    torch or a dependency of the worker to another version than the image really has. `here` is this script's
-    directory, which has the dependencies' wheels.
+    They constrain a package just installed into `packages`, or pin torch or a dependency of the worker to
+    another version than the image really has.
     """
     added = package_names(packages.glob("*.dist-info")) - {"torch"}
     needed = package_names((here / "wheels").glob("*.whl")) - {"pip"} | {"torch"}
@@ -298,10 +278,7 @@ def _outdated_constraints(lines: list[str], here: Path, packages: Path) -> list[
 
 
 def _pins_of_torch() -> list[str]:
-    """Return `name==version` constraints that keep pip from replacing the image's torch.
-
-    They also cover the installed packages of which torch needs one specific release, such as Triton.
-    """
+    """Pin torch and the packages of which it needs one specific release, such as Triton."""
     from importlib.metadata import requires  # noqa: PLC0415
 
     exact = (re.match(r"([\w.-]+)(\[.*?\])? *\(?[=~]=", line) for line in requires("torch") or ())
@@ -330,11 +307,7 @@ def _pip_command(here: Path) -> list[str]:
 
 
 def _pip(here: Path, arguments: list[str], environment: dict[str, str]) -> str:
-    """Run `pip install`, and return the end of its output if it fails.
-
-    If it succeeds, this logs its warnings and returns "". `here` is this script's directory, which has pip's
-    wheel and the virtual environment to install into.
-    """
+    """Run `pip install`. Return the end of its output if it fails, or log its warnings and return ""."""
     result = subprocess.run(  # noqa: S603
         [*_pip_command(here), *_PIP, *arguments],
         env=environment,

@@ -24,10 +24,9 @@ from backupsync_worker.tensors.device_selection import set_up_device
 
 
 def train(launch: WorkerLaunch, between_steps: Callable[[], None]) -> int | Exception:
-    """Run the worker of `backupsync run --debug` in this process, and return its exit code.
+    """Run the worker, and return its exit code, or the exception that ended it without our frames.
 
-    The training thread calls `between_steps` between steps, to show the progress. If an exception ends the
-    worker, that is returned instead, with BackupSync's outer frames removed from its traceback.
+    The training thread calls `between_steps` between steps, to show the progress.
     """
     if DEBUGGING.active:
         return ProgramError("--debug: a process can train only once; quit the debugger and start it again")
@@ -60,10 +59,7 @@ def stop() -> None:
 
 
 def _original(error: Exception) -> Exception:
-    """Return the user's own exception if `error` is a ProgramError that wraps one, and else `error`.
-
-    A post-mortem debugger opens the exception that is raised last, so that should be the user's.
-    """
+    """Unwrap the user's own exception, since a post-mortem debugger opens the one raised last."""
     cause = error.__cause__
     if not isinstance(error, ProgramError) or not isinstance(cause, Exception):
         return error

@@ -138,10 +138,7 @@ def _between_tickets() -> bool:
 
 
 def _fork(launch: WorkerLaunch, spec: JobSpec) -> tuple[WorkerLaunch, LocalRank]:
-    """Fork this worker into its several processes, and return in each its configuration and local rank.
-
-    Only process 0 serves Prometheus metrics and applies the slowdowns that `--inject` asks for.
-    """
+    """Fork the worker's processes. Only process 0 serves metrics and applies `--inject`."""
     local_rank = SUPERVISOR.start(spec.worker.process_count, spec.aggregation.wire.stall_seconds)
     if local_rank.process:
         # torch recreates its thread pool after a fork. If autograd's threads race to do it, one aborts.
@@ -169,10 +166,7 @@ def run_program(launch: WorkerLaunch, spec: ProgramSpec) -> int:
 
 
 def train(session: Session, program: Program) -> None:
-    """Run the training loop on the model, dataset and loss that the user's `program` defines.
-
-    It makes the same calls on `session`, the worker's connection to the job, as a training script would.
-    """
+    """Train a `Program`, with the same calls on `session` as a training script would make."""
     with shared_loader_seed():
         model = to_training(build_model(program, session.seed))
         RANDOM_TENSORS.stop()  # it would slow down the creation of the dataset
@@ -267,10 +261,7 @@ def _exit_code_for_error(error: BaseException) -> int:
 
 
 def _program_line(error: BaseException) -> str:
-    """Return the file and line of the innermost frame of the user's own code in the error's traceback.
-
-    A message shows this instead of the whole traceback, in which its advice would be overlooked.
-    """
+    """Return the user's innermost line. In a whole traceback, a message's advice would be overlooked."""
     frames = traceback.extract_tb(trim_traceback(error).__traceback__)
     program_frames = [
         frame for frame in frames if not re.search(r"^<|/lib/python|-packages/", frame.filename)
@@ -299,10 +290,7 @@ def _exit_code_for_system_exit(error: SystemExit) -> int:
 
 
 def _fail(code: int, message: str, cause: BaseException | None = None) -> int:
-    """Log `message` and the traceback of any `cause`, and return `code`.
-
-    Both also become the container's termination message.
-    """
+    """Log `message` and any traceback, write both as the termination message, and return `code`."""
     if cause:
         cause = trim_traceback(cause)
     _log.error("%s", message, exc_info=cause)
@@ -312,13 +300,9 @@ def _fail(code: int, message: str, cause: BaseException | None = None) -> int:
 
 
 def _fail_for_memory(error: BaseException) -> int:
-    """Report that the program ran out of memory, and return the exit code for that.
-
-    The batch's shapes are added to the exception as a note, which is still visible where only the end of the
-    traceback is kept.
-    """
     session = current()
     shapes = session.steps.batch_shapes if session is not None and session.attached else ""
+    # A note is still visible where only the end of the traceback is kept.
     error.add_note(f"{OUT_OF_MEMORY} in a batch with {shapes}" if shapes else OUT_OF_MEMORY)
     return _fail(Exit.OUT_OF_MEMORY, OUT_OF_MEMORY, error)
 

@@ -141,10 +141,7 @@ class BatchFingerprints:
         return self._pushes >= _MAX_BATCHES
 
     def read(self, batches: Sequence[list[bytes | None]]) -> None:
-        """Add the `field_hashes` of the mini-batches that the program has read for one push.
-
-        They go into one hash, because any of them may be the one that it trains on.
-        """
+        """Add the `field_hashes` read for one push as one hash, since any of them may be trained on."""
         self._pushes += 1
         known = [[digest for digest in batch if digest is not None] for batch in batches]
         fields = [b"".join(column) for column in zip(*known, strict=False)]
@@ -154,10 +151,7 @@ class BatchFingerprints:
                 self._send(whole, False)
 
     def trained(self, batches: Sequence[list[bytes | None]], examples: int, loss: float | None) -> None:
-        """Add the `field_hashes` of the mini-batches that the program has trained on in one push.
-
-        With a `loss`, they match only those of a process that had the same one.
-        """
+        """Add the `field_hashes` trained on in one push. With a `loss`, that must match too."""
         known = [digest for batch in batches for digest in batch if digest is not None]
         if len(known) < sum(map(len, batches)):
             return

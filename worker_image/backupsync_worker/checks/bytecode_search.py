@@ -21,10 +21,7 @@ _LIGHTNING: Final = ("lightning", "pytorch_lightning")
 
 
 def defines(owner: object, name: str) -> bool:
-    """Whether `owner` has a method called `name`, other than a placeholder.
-
-    This runs no property, and ignores other objects of that name, such as a noise `scheduler`.
-    """
+    """Whether `owner` has a real method of this name. It runs no property, and ignores other objects."""
     member = inspect.getattr_static(owner, name, None)
     if str(getattr(member, "__module__", "")).partition(".")[0] in _LIGHTNING:
         return False
@@ -115,10 +112,7 @@ def _inner_values(value: Any, unless_called: Collection[str]) -> Iterator[object
 
 
 def _references(function: FunctionType) -> tuple[set[str], list[object]]:
-    """Return the attributes that a function reads, and the outer variables that it uses.
-
-    A member of a module, such as `optim.lr_scheduler`, counts as a variable.
-    """
+    """Return the attributes that a function reads, and its outer variables and members of modules."""
     read: set[str] = set()
     referenced: list[object] = []
     for cell in function.__closure__ or ():

@@ -127,10 +127,7 @@ class DataLoaderCheck:
         return DrawnExamples(indices, *example_hashes(fields, len(indices)))
 
     def pushed(self, iteration: int, loss: Tensor | None, *, handed_out: bool) -> None:
-        """Check what the program has read for a `session.push()`.
-
-        `handed_out` means that the data came from `session.batch()` instead, which needs no check.
-        """
+        """Check what was read for a `session.push()`, unless it was `handed_out` by `session.batch()`."""
         self.validation.stop()
         push = _Push([] if handed_out else self._drawn)
         self._drawn = []
@@ -262,9 +259,6 @@ def seed_loaders_per_process(
     All workers start from the job's seed to build the same model, so their loaders would otherwise shuffle
     identically. If a loader starts while no mini-batch is being computed (`between_tickets`), the global
     generators are also reseeded, because streams and samplers may use them.
-
-    `launch` identifies the worker, and `local_rank` the process within it. Each batch that is read is
-    reported to the `DataLoaderCheck` that `check` returns, if any.
     """
     identity: tuple[Stream, ...] = ("loader", launch.rank, launch.attempt, launch.start, *local_rank.stream)
     numbers = itertools.count()
@@ -283,10 +277,7 @@ def seed_loaders_per_process(
 
 @contextmanager
 def shared_loader_seed() -> Iterator[None]:
-    """Within the block, give DataLoaders no seed per process, so that all workers read the same data.
-
-    This is for evaluation, and for reading the job's dataset.
-    """
+    """Let all workers' DataLoaders read the same data, as for an evaluation or the job's dataset."""
     _shared.append(True)
     try:
         yield

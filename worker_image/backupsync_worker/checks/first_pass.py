@@ -19,10 +19,7 @@ class DrawnExamples(NamedTuple):
 
 
 class FirstPass:
-    """Reports the examples of the first pass that a process trains on, up to its share of an epoch.
-
-    In a later epoch, a process rightly gets examples that another has had.
-    """
+    """Reports a process's examples up to its share of an epoch, after which they rightly repeat."""
 
     def __init__(
         self,

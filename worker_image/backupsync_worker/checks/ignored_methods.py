@@ -230,11 +230,7 @@ def _optimizers_in(result: object) -> Iterator[Any]:
 
 
 def _with_wrapped(dataset: Any, seen: set[int]) -> Iterator[Any]:
-    """Yield a dataset and those within it, as in a Subset or a ConcatDataset.
-
-    `seen` collects their `id()`s, so that none is yielded twice. An IterableDataset is not searched, unless
-    it is a ChainDataset.
-    """
+    """Yield a dataset and those within it, once each. Of iterable ones, only a ChainDataset is searched."""
     if id(dataset) in seen:
         return
     seen.add(id(dataset))

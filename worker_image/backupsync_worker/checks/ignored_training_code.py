@@ -62,10 +62,7 @@ _SCALED: Final = "backupsync_scaled"
 
 
 def report_missing_trainer(model: nn.Module, notice: Notice) -> None:
-    """Warn if a LightningModule in `model` relies on a Lightning Trainer, which this job does not have.
-
-    That is so if it reads `global_step` or `current_epoch`, or overrides a training hook.
-    """
+    """Warn if a LightningModule reads `global_step` or `current_epoch`, or overrides a training hook."""
     for kind in dict.fromkeys(type(module) for module in model.modules()):
         bases = [base for base in kind.__mro__ if base.__module__.partition(".")[0] in _PACKAGES]
         if not any(base.__name__ == "LightningModule" for base in bases):
@@ -134,11 +131,10 @@ class IgnoredCodeCheck:
         replaced: Sequence[Optimizer] = (),
         optimizer: ProgramOptimizer | None = None,
     ) -> None:
-        """Start watching for optimizers, schedulers and clipping that the program itself applies to `model`.
+        """Start watching, or raise ProgramError if DDP already averages the model's gradients.
 
-        `notice` reports a warning. `replaced` are a Program's optimizers, which nothing steps, and
-        `optimizer` is the job's if the program has built it. Raises ProgramError if DistributedDataParallel
-        already averages the model's gradients.
+        `replaced` are a Program's optimizers, which nothing steps, and `optimizer` is the job's if the
+        program has built it.
         """
         self._notice = notice
         self._spec = spec
@@ -172,10 +168,7 @@ class IgnoredCodeCheck:
             self._check_ddp()
 
     def close(self) -> None:
-        """Stop checking, because the program may train its model itself after the job's training loop.
-
-        Saving an optimizer that has never stepped still gives a warning.
-        """
+        """Stop checking after the loop. Saving an optimizer that has never stepped still warns."""
         self._hook.remove()
         self.closed = True
 
@@ -294,7 +287,7 @@ class IgnoredCodeCheck:
     # ---- Clipping
 
     def on_clip(self, function: str, parameters: list[Tensor], limit: float, norm_type: float | None) -> None:
-        """Compare a call of `function` with the manifest, if it would clip the job's gradients to `limit`.
+        """Compare a call that would clip the job's gradients with the manifest.
 
         `norm_type` is None for clipping by value. Gradients that exist are from the program's own backward
         pass, so clipping them has its effect.
@@ -316,10 +309,7 @@ class IgnoredCodeCheck:
     # ---- The loss
 
     def check_loss(self, loss: Any) -> Any:
-        """Check a loss that the program passes to `session.push`; return it without a GradScaler's scaling.
-
-        This warns of a division by `spec.training.accumulate`, which the job does itself.
-        """
+        """Return a pushed loss without a GradScaler's scaling, and warn if it is divided by `accumulate`."""
         self._refuse(self._changed_rates())
         self._refuse(self._local_norms())
         self._report_ungrouped()
@@ -397,10 +387,7 @@ _optimizers: weakref.WeakKeyDictionary[Optimizer, list[float]] = weakref.WeakKey
 
 @functools.cache
 def install_torch_hooks() -> None:
-    """Patch torch's optimizers, schedulers, GradScaler and clipping, to notice that a job ignores them.
-
-    Call this before the program imports those functions by name.
-    """
+    """Patch optimizers, schedulers, GradScaler and clipping, before the program imports them by name."""
     wrap = Patch.IGNORED_CODE.wrap
     wrap(Optimizer, "add_param_group", _hook_add_group)
     wrap(Optimizer, "state_dict", functools.partial(_notify_first, IgnoredCodeCheck.on_state_dict))

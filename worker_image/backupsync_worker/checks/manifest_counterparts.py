@@ -151,10 +151,7 @@ class Counterparts:
             yield _other_value(fact, f"{settings.field}.lr", expected, rate)._replace(is_sure=not is_scaled)
 
     def of_coverage(self, optimizers: Iterable[Optimizer], reached: set[int]) -> Iterator[Difference]:
-        """Look for a parameter that the job trains, and that none of the program's `optimizers` has.
-
-        `reached` has the ids of the parameters that get a gradient.
-        """
+        """Look for a parameter whose id is in `reached`, and that none of the program's optimizers has."""
         held = {
             id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]
         }
@@ -186,10 +183,7 @@ class Counterparts:
         return _uncertain_schedule(what) if self._varies_rate else _no_schedule(what, "")
 
     def of_scheduler(self, scheduler: Any, whole: Any = None) -> Iterator[Difference]:
-        """Compare a scheduler, which may be a part of the scheduler `whole`.
-
-        Nothing is found for one of unknown code, whose rates must be watched.
-        """
+        """Compare a scheduler that may be a part of `whole`. One of unknown code yields nothing."""
         kind = type(scheduler).__name__
         what = f"the program's {kind}"
         whole = whole or scheduler

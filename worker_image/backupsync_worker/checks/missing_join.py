@@ -56,10 +56,7 @@ class MissingJoinCheck:
         self._patch = ExitStack()
 
     def watch(self, script: Path) -> None:
-        """Hook `backward()` and `optimizer.step()`, to warn if the script trains before it joins the job.
-
-        If nothing in its source could join, those calls then raise ProgramError.
-        """
+        """Warn if the script trains before it joins, or raise ProgramError if none of its code could join."""
         original = torch.autograd.backward
         self._script = script
 

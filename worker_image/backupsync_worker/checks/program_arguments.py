@@ -54,10 +54,7 @@ class UnreadArgumentsCheck:
             self._report_args()
 
     def check_at_end(self) -> None:
-        """At the script's end, warn if `spec.program.args` is set, but it never read `session.args`.
-
-        This applies only to a job with one worker process, since otherwise another one may have read them.
-        """
+        """Warn if `session.args` was never read, unless another process of the job may have read them."""
         if not self.args_read and self._is_only_process:
             self._report_args()
 
@@ -70,10 +67,7 @@ class UnreadArgumentsCheck:
         )
 
     def _mentions(self, pattern: re.Pattern[bytes]) -> bool | None:
-        """Return whether the program's source matches `pattern`; None if there is no file to search.
-
-        This searches the script, and the modules that were imported from its folder.
-        """
+        """Search the script and the modules imported from its folder. None means that there is no file."""
         if self._program.script is None:
             files = list(imported_user_files(resolve_links(self._directory)))
         else:
@@ -87,10 +81,7 @@ class UnreadArgumentsCheck:
 
 
 class StartupOutput:
-    """Records the end of the program's stderr until it joins the job, for the message if it exits early.
-
-    Such an exit, as from argparse, has no traceback.
-    """
+    """Records the end of stderr until the program joins, since an exit from argparse has no traceback."""
 
     def __init__(self) -> None:
         self._text = ""
@@ -125,12 +116,9 @@ class StartupOutput:
 
 
 def is_rejection(stop: SystemExit) -> bool:
-    """Return whether the program's exit, before it joined the job, means that it rejected its command line.
-
-    That is so for exit code 2, as from argparse, unless an I/O error other than a missing file caused it: a
-    download or a mount may work on the next start.
-    """
+    """Whether an exit before joining means that the program has rejected its command line."""
     cause = stop.__context__
+    # A download or a mount may work on the next start.
     if isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError):
         return False
     return stop.code == _USAGE_ERROR

@@ -20,10 +20,7 @@ from backupsync_worker.tensors.starting_weights import warn_of_compiled_keys
 
 
 class ProgramChecks:
-    """Checks the user's program for mistakes while a worker runs it.
-
-    Warnings go to the callback `notice`.
-    """
+    """Checks the user's program for mistakes while it runs, and passes warnings to `notice`."""
 
     def __init__(self, spec: JobSpec, directory: str, notice: Notice) -> None:
         self._spec = spec
@@ -35,10 +32,7 @@ class ProgramChecks:
         self._optimizer: ProgramOptimizer | None = None
 
     def on_attach(self, model: nn.Module) -> None:
-        """Begin to check the user's training code for mistakes, once it has passed its model to the session.
-
-        This also ends the checks of the program's start-up, such as whether it joins the job at all.
-        """
+        """End the checks of the program's start, and begin those of its training code."""
         warn_of_compiled_keys(model, self._notice)
         if warning := untested_torch_warning(torch.__version__):
             NOTE_SENDER.send(warning.reason, warning.fact, warning.remedy)  # `notice` logs in every process
@@ -69,10 +63,7 @@ class ProgramChecks:
         self._ignored_code.check_between_steps()
 
     def on_push(self, loss: Tensor) -> Tensor:
-        """Check for mistakes when the user's program submits a `loss` with `session.push()`.
-
-        Returns the loss without any scaling by a GradScaler.
-        """
+        """Check a `session.push()`, and return its loss without any scaling by a GradScaler."""
         assert self._ignored_code is not None
         unscaled: torch.Tensor = self._ignored_code.check_loss(loss)
         self._eval_mode.check(unscaled)
@@ -82,9 +73,6 @@ class ProgramChecks:
         return unscaled
 
     def close(self) -> None:
-        """After the job's training loop, stop checking whether the program steps an optimizer of its own.
-
-        From then on, it may train its model by itself.
-        """
+        """Stop checking for optimizer steps, since the program may train by itself after the job's loop."""
         if self._ignored_code is not None:
             self._ignored_code.close()

@@ -67,10 +67,7 @@ class AllReducer:
 
     @torch.no_grad()
     def gradients(self, parameters: Sequence[nn.Parameter], factor: float) -> None:
-        """Replace each parameter's `grad` by its sum over the worker's processes.
-
-        Each process first multiplies its own by the `factor` that it passes. Raises ProgramError.
-        """
+        """Replace each `grad` by the sum of every process's `factor` times its own. Raises ProgramError."""
         for bucket in _buckets(parameters):
             members = parameters[bucket]
             flat = torch.cat([self._gradient(parameter) for parameter in members])
@@ -158,10 +155,7 @@ class GradientCombiner:
     def __init__(
         self, group: WorkerGroup, flat: FlatModel, notice: Notice, length: Callable[[], int | None]
     ) -> None:
-        """Check that all of the worker's processes have the same model, and prepare to all-reduce among them.
-
-        `length` returns how many mini-batches this process's dataset has, or None.
-        """
+        """Check that all processes have the same model. `length` counts this one's mini-batches, if known."""
         self.group = group
         self._flat = flat
         self._notice = notice
@@ -180,10 +174,10 @@ class GradientCombiner:
         self._equal_losses = 0
 
     def mini_batch(self, own: PartialLoss, *, handed_out: bool) -> PartialLoss:
-        """All-reduce a mini-batch's gradient among the worker's processes, and return their combined loss.
+        """All-reduce a mini-batch's gradient, and return the combined loss.
 
-        `own` is the loss on this process's part of it. `handed_out` means that BackupSync loaded the data. If
-        the program's own loader did, repeatedly equal losses in all processes cause a warning.
+        Unless the data was `handed_out` by BackupSync, repeatedly equal losses in all processes cause a
+        warning.
         """
         gathered = self.group.all_gather("mini-batch", (own, self._length()))
         parts, lengths_or_none = zip(*gathered, strict=True)
@@ -228,10 +222,7 @@ class GradientCombiner:
         )
 
     def gradients(self, factor: float) -> None:
-        """Sum the gradients over the worker's processes, after scaling this process's by `factor`.
-
-        A parameter that no process has used keeps `grad` None.
-        """
+        """Sum the gradients, each scaled by its `factor`. One that no process has stays None."""
         parameters = self._flat.trainable
         by_process = self.group.all_gather("sum", [parameter.grad is not None for parameter in parameters])
         used = [
@@ -243,11 +234,7 @@ class GradientCombiner:
 
     @torch.no_grad()
     def written(self, examples: int, log: ProcessLog) -> list[ProcessLog]:
-        """Merge, over the worker's processes, the buffers and parameters that the forward pass has changed.
-
-        Each process is weighted by its `examples`. `log` has the metrics that this process has logged, and
-        the result is the `log` of every process.
-        """
+        """Merge what the forward passes have written, weighted by `examples`, and gather every `log`."""
         self._agree_on_roles()
         flat = self._flat
         slots = {
@@ -298,10 +285,7 @@ class GradientCombiner:
         return merged
 
     def _agree_on_roles(self) -> None:
-        """Make all of the worker's processes agree on which tensors are trained, frozen or buffers.
-
-        They can differ once one of them has unfrozen a parameter, or changed a tensor in its forward pass.
-        """
+        """Agree on the tensors' roles, which differ once a process has unfrozen or written to one."""
         flat = self._flat
         if len(set(self.group.all_gather("roles", flat.schema.hash))) == 1:
             return

@@ -71,10 +71,7 @@ class MemoryFile:
 
 
 class GroupMemory:
-    """The memory that the processes of a multi-process worker share.
-
-    It holds the parameters that process 0 has received, and the torch.distributed rendezvous store.
-    """
+    """The shared memory for the leader's parameters, and the torch.distributed rendezvous store."""
 
     def __init__(self) -> None:
         self.moving = MemoryFile()
@@ -84,10 +81,7 @@ class GroupMemory:
 
 @dataclass
 class FollowerMessage:
-    """What one of a worker's other processes sends to process 0 when it reaches a synchronization point.
-
-    It has the point, a value to gather, and anything that was queued for the aggregator since the last one.
-    """
+    """What a follower sends at a point: a value to gather, and anything queued for the aggregator."""
 
     point: SyncPoint = "idle"
     value: Any = None
@@ -126,10 +120,7 @@ class WorkerGroup(ABC):
 
     @abstractmethod
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
-        """Synchronize the worker's processes at `point`, and return each one's `value`, in process order.
-
-        Raises Abandon if one of them has given up the current gradient.
-        """
+        """Return every process's `value` in order, or raise Abandon if one has given up the gradient."""
 
 
 class Leader(WorkerGroup):
@@ -151,11 +142,7 @@ class Leader(WorkerGroup):
         self.forward: Callable[[OwnBatches | OwnExamples], None] = lambda _: None
 
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
-        """Collect the `value` of each of the worker's processes, send the list to all, and return it.
-
-        Raises Abandon if one has given up the current gradient, and ProgramError if one is at another
-        `point`.
-        """
+        """Gather and distribute the values. Raises ProgramError if a process is at another `point`."""
         messages = [self._receive(number) for number in self._pipes]
         for message in messages:
             if message.point == "idle":
@@ -223,11 +210,7 @@ class Follower(WorkerGroup):
         it is sent."""
 
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
-        """Send `value` to the worker's process 0, and return the values of all its processes, in order.
-
-        `point` names the synchronization point that all must have reached. Raises Abandon if the current
-        gradient was given up.
-        """
+        """Send `value` to the leader, and return all values, or raise Abandon."""
         self.send(point, value)
         values: list[T] | None = self._pipe.recv()
         if values is None:
@@ -241,11 +224,7 @@ class Follower(WorkerGroup):
         return instruction
 
     def send(self, point: SyncPoint, value: object = None) -> None:
-        """Tell the worker's process 0 that this one has reached the synchronization point `point`.
-
-        The message carries `value` and any queued warnings. Process 0 replies at every point except
-        "reading", which only reports that this process is reading data.
-        """
+        """Send `value` and any queued warnings. The leader replies at every point except "reading"."""
         message = self.message
         self.message = FollowerMessage()
         message.point = point
@@ -254,10 +233,7 @@ class Follower(WorkerGroup):
 
 
 def mismatch_error(local_rank: LocalRank, fact: str, remedy: str) -> ProgramError:
-    """Build the error for a program that behaves differently in the processes of one worker.
-
-    `fact` completes the sentence "the processes of a worker ...", and `remedy` is the suggested fix.
-    """
+    """Build the error for processes that differ. `fact` completes "the processes of a worker ..."."""
     return ProgramError(
         f"spec.worker.processes = {local_rank.processes}: the processes of a worker {fact}; {remedy}, or set "
         "processes to 1"

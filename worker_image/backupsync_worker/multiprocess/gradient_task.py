@@ -19,10 +19,7 @@ from backupsync_worker.training.loss_weights import WeightedMean
 
 
 class MultiProcessAccumulation(Accumulation):
-    """Accumulates a gradient in one of a worker's several processes, until they all-reduce it.
-
-    The worker's first process, the leader, then sends the result.
-    """
+    """Accumulates one process's gradient until all of them all-reduce it, and the leader sends it."""
 
     def __init__(self, combiner: GradientCombiner, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, local=True, stream=combiner.group.local_rank.stream, **keywords)
@@ -32,11 +29,7 @@ class MultiProcessAccumulation(Accumulation):
         skipped ones."""
 
     def all_reduce(self, weight: float | None, *, handed_out: bool) -> float | None:
-        """All-reduce the mini-batch's gradient, and return the sum of all processes' loss weights.
-
-        `weight` is this process's, such as its token count. It and the result are None if the program passes
-        no weights. `handed_out` means that BackupSync loaded the data, and not the program's own loader.
-        """
+        """All-reduce the gradient, and return the sum of all loss weights, or None without weights."""
         self._check()
         loss = 0.0 if self._loss is None else float(self._loss)
         own = PartialLoss(loss, self._examples - self._stepped, weight, self._left_out, self.has_left_out)
@@ -49,26 +42,16 @@ class MultiProcessAccumulation(Accumulation):
         return combined.weight
 
     def renormalize(self, remaining: int) -> float:  # noqa: ARG002
-        """Return the factor 1, and do not rescale the gradient to make up for skipped micro-batches.
-
-        `all_reduce` later corrects for the skipped examples of all the worker's processes.
-        """
+        """Return 1, since `all_reduce` later corrects for the skipped examples of all processes."""
         return 1.0
 
     def finish_steps(self) -> ComputedGradient:
-        """After the local steps, average the processes' parameter differences, and send the result.
-
-        All processes took the same steps, but the program may have written to their parameters differently.
-        """
+        """Average and send the differences, since the program may have written to each process's own."""
         self._combiner.gradients(self.own_examples / self._examples)
         return self.finish()
 
     def finish(self) -> ComputedGradient:
-        """Send the all-reduced gradient if this is the worker's first process, and return its summary.
-
-        The other processes only check their model for changes, and return a summary with a norm and loss of
-        0.
-        """
+        """Send the gradient from the leader. A follower only checks its model, and reports zeros."""
         if not self._combiner.group.local_rank.process:
             self._flat.gradient.begin(self._deliver)
             return super().finish()
@@ -141,21 +124,13 @@ class MultiProcessTask(GradientTask):
 
 
 class MultiProcessLocalStepsTask(MultiProcessTask, LocalStepsTask):
-    """Takes the local optimizer steps between two synchronizations, in a worker with several processes.
-
-    Every process takes the same steps, with the gradient summed over all of them.
-    """
+    """Local steps that every process takes alike, with the gradient summed over all of them."""
 
 
 def task_factory(
     combiner: GradientCombiner, steps: int, optimizer_state: KeptState | None
 ) -> Callable[..., GradientTask]:
-    """Return a constructor for the tasks that compute this process's portion of each gradient.
-
-    `combiner` all-reduces among the worker's processes. Each task takes `steps` local optimizer steps, but
-    with `steps` = 1 it computes an ordinary gradient and takes none. `optimizer_state` carries the local
-    optimizer's state from one task to the next; None if that is not kept.
-    """
+    """Return the constructor of this process's tasks. With `steps` = 1 they take no local step."""
     if steps == 1:
         return partial(MultiProcessTask, combiner)
     return partial(MultiProcessLocalStepsTask, combiner, optimizer_state=optimizer_state)

@@ -36,10 +36,7 @@ _log = logging.getLogger(__name__)
 
 
 class ProcessSupervisor:
-    """Forks and supervises a worker's processes other than process 0, which are called followers.
-
-    In a follower or a single-process worker, it has nothing to supervise.
-    """
+    """Forks and supervises the followers. In a follower or a single process, it does nothing."""
 
     def __init__(self) -> None:
         self.group: WorkerGroup | None = None
@@ -57,10 +54,7 @@ class ProcessSupervisor:
         had succeeded; None if none has."""
 
     def start(self, count: int, timeout: float) -> LocalRank:
-        """Fork this worker into `count` processes, and return in each of them with its local rank.
-
-        When the worker ends, process 0 kills the others, and waits up to `timeout` seconds for them to exit.
-        """
+        """Fork into `count` processes and return in each. At the end, killed ones get `timeout` to exit."""
         memory = GroupMemory()
         parent = os.getpid()
         pipes = {}
@@ -87,11 +81,7 @@ class ProcessSupervisor:
         return self.group.local_rank
 
     def end(self, code: int) -> int:
-        """Stop a worker's other processes as its process 0 exits with `code`; return the worker's exit code.
-
-        After successful training, it first waits for them to end, and returns the code of one that has
-        failed.
-        """
+        """Stop the followers and return the exit code. After success, wait for them, as one may fail."""
         if not isinstance(self.group, Leader):
             return code
         if self.group.ended == Exit.SUCCESS:  # scripts continue after the loop while the job waits
@@ -156,10 +146,7 @@ class ProcessSupervisor:
 
 
 def _set_up_follower(parent: int, message: MemoryFile) -> None:
-    """Set up a process that a worker has forked, so that it dies with its `parent`.
-
-    Its termination message and its stack dumps go to the file `message`.
-    """
+    """Make this process die with `parent`, and write its last message and stacks to `message`."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(Exit.CRASHED)

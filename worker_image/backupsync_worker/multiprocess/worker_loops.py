@@ -34,20 +34,14 @@ from backupsync_worker.training.worker_loop import LeftEarly, WorkerLoop
 
 
 class FollowerMembership(Membership):
-    """Stands in for the aggregator connection in a worker's processes other than the leader, process 0.
-
-    It never connects, and passes its messages to the leader instead.
-    """
+    """Stands in for the aggregator connection in a follower, and passes its messages to the leader."""
 
     def __init__(self, group: Follower, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._group = group
 
     def join(self, model: ModelInfo) -> None:
-        """Record the model without connecting, since only the worker's process 0 talks to the aggregator.
-
-        This also ends hang detection in this process; process 0 does that from now on.
-        """
+        """Record the model without connecting. The leader detects this process's hangs from now on."""
         model.frozen = b""
         self._model = model
 
@@ -56,10 +50,7 @@ class FollowerMembership(Membership):
         self._group.message.notices.append((reason, fact, remedy))
 
     def send(self, message: FromWorker, payload: Buffer | None = None) -> None:  # noqa: ARG002
-        """Queue a message about the program's own loader or a mini-batch without a gradient; drop others.
-
-        The worker's process 0 sends it. That process learns everything else from all-gathers.
-        """
+        """Queue for the leader what it does not learn from all-gathers, and drop other messages."""
         if isinstance(message, Abandoned | Exhausted):
             self._group.message.returned = message
         elif isinstance(message, OwnBatches | OwnExamples):
@@ -150,10 +141,7 @@ class LeaderLoop(WorkerLoop):
         self._result: PublishedParameters | None = None
 
     def next(self) -> GradientTask | None:
-        """Wait for the next mini-batch, and return its task.
-
-        When the worker is done, it tells the worker's other processes to exit, and returns None.
-        """
+        """Wait for the next task. At the end, tell the followers to exit, and return None."""
         if self._group.ended is not None:
             return None
         self._group.wait_until_idle()
@@ -184,10 +172,7 @@ class LeaderLoop(WorkerLoop):
             self._member.send(message)
 
     def _compare_data(self, process: int, message: DataFingerprint) -> None:
-        """Compare a hash of one process's data with those of the worker's other processes.
-
-        Each process reads its own copy of the data. Each kind of mismatch is reported once, as a warning.
-        """
+        """Compare a process's hash of its data with the others', and warn once per kind of mismatch."""
         remark = self._data_comparison.add(f"process {process} of worker {self._launch.rank}", message)
         if remark is not None and remark.reason not in self._data_warnings:
             self._data_warnings.add(remark.reason)
@@ -200,11 +185,7 @@ class LeaderLoop(WorkerLoop):
         return loaded
 
     def _publish(self, iteration: int) -> PublishedParameters:
-        """Copy the parameters of `iteration` to shared memory, for the worker's other processes.
-
-        Those processes must be idle meanwhile. Return the message that tells them to load the parameters. It
-        includes the tensor layout if the frozen parameters were copied too.
-        """
+        """Copy the parameters to shared memory while the followers are idle, and return their message."""
         inbox = self._member.inbox
         memory = self._group.memory
         schema = self._flat.schema
@@ -218,11 +199,7 @@ class LeaderLoop(WorkerLoop):
 
 
 def create_worker_loop(group: WorkerGroup | None, notice: Notice, *arguments: Any) -> WorkerLoop:
-    """Create this process's training loop, according to its role within its worker.
-
-    That is the leader (process 0), a follower (any other), or the worker's only process if `group` is None.
-    `notice` is the callback that reports a warning, and `arguments` are passed on to `WorkerLoop`.
-    """
+    """Create the loop of the leader, a follower or a single process, passing `arguments` on."""
     if isinstance(group, Leader):
         return LeaderLoop(group, notice, *arguments)
     if isinstance(group, Follower):

@@ -33,10 +33,7 @@ def given_values(optimizer: Optimizer) -> list[Any]:
 
 
 def arguments_of(optimizer: Optimizer) -> dict[str, Any] | None:
-    """Return the constructor's arguments by name, without the first one, which has the parameters.
-
-    Returns None if they are unknown, as for a copy, or if one has no name.
-    """
+    """Return the constructor's arguments by name, except the parameters, or None if any is unknown."""
     positional, keywords = _calls.get(optimizer, ((), {}))
     names = _positional_names(type(optimizer))
     if positional:

@@ -306,10 +306,7 @@ class _Trial:
                 group["lr"] = rate
 
     def _outcome(self, parameters: Sequence[Tensor], owners: Sequence[Optimizer]) -> list[Any]:
-        """Return the weights, and all state of the optimizer that owns each.
-
-        State may take effect only later, as after a warm-up in which the optimizer measures the gradients.
-        """
+        """Return the weights and all optimizer state, which may take effect only after a warm-up."""
         shared: dict[Tensor, tuple[Any, ...]] = {}
         outcome: list[Any] = list(parameters)
         try:

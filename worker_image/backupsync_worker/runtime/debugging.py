@@ -24,10 +24,7 @@ class BreakpointInLoader(BaseException):  # a dataset's `except Exception` must 
 
 
 class Debugging:
-    """Decides what errors and breakpoints in the program do, with and without `backupsync run --debug`.
-
-    With it, every error is raised for the debugger. Without it, a breakpoint ends the job.
-    """
+    """With `run --debug`, raises every error for the debugger. Otherwise a breakpoint ends the job."""
 
     def __init__(self) -> None:
         self.active = False
@@ -37,29 +34,19 @@ class Debugging:
         self.refusing_pid: int | None = None
 
     def refuse_breakpoints(self) -> None:
-        """Make a breakpoint in this process or its children end the job.
-
-        This does nothing under `backupsync run --debug`, or if `PYTHONBREAKPOINT` is set.
-        """
+        """Make a breakpoint here or in a child end the job, unless `--debug` or `PYTHONBREAKPOINT` is set."""
         if not self.active and not os.environ.get(_HOOK_VARIABLE):
             os.environ[_HOOK_VARIABLE] = f"{__name__}.{refuse_breakpoint.__name__}"
             self.refusing_pid = os.getpid()
 
     def before_tolerating(self, error: Exception) -> None:
-        """Raise `error` for the debugger under `backupsync run --debug`, before the worker would ignore it.
-
-        Call this before carrying on despite an error in the user's program. Without `--debug` it returns,
-        unless the error comes from a breakpoint, which ends the process.
-        """
+        """Raise an error under `--debug`, or exit if it is a breakpoint's, before the worker ignores it."""
         if self.active:
             raise error
         self.exit_if_breakpoint(error)
 
     def exit_if_breakpoint(self, error: BaseException) -> None:
-        """In a job without a debugger, exit the worker if `error` shows that the program hit a breakpoint.
-
-        That is a breakpoint in a child, such as a loader process, or a `pdb.set_trace()` that got no input.
-        """
+        """Exit if `error` comes from a child's breakpoint, or from a `pdb.set_trace()` without input."""
         if self.refusing_pid is None or not isinstance(error, BreakpointInLoader | bdb.BdbQuit):
             return
         if NO_DEBUGGER in str(error):
@@ -83,10 +70,7 @@ def quitting_pdb_raises() -> Iterator[None]:
 
 
 def refuse_breakpoint(*_arguments: object, **_keywords: object) -> NoReturn:
-    """Exit the worker with an error; `breakpoint()` calls this in a job without a debugger.
-
-    In a child process, it raises BreakpointInLoader or BdbQuit instead, so that the worker can exit.
-    """
+    """The hook of `breakpoint()`, which exits the worker, or in a child raises so that the worker can."""
     caller = traceback.extract_stack(limit=2)[0]
     message = _refusal(f"{caller.filename}, line {caller.lineno}: the program has called breakpoint()")
     if os.getpid() == DEBUGGING.refusing_pid:

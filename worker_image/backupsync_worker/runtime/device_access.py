@@ -19,9 +19,7 @@ class DeviceProblem(NamedTuple):
 
 
 def find_access_problem(files: Iterable[Path]) -> DeviceProblem | None:
-    """Explain why this process may not read and write these device files; None if it may.
-
-    The result names the first such file, and the groups that the process lacks.
+    """Name the first device file that this process may not use, and the groups that it lacks.
 
     A container gets a device with the group ID and the mode that it has on the node.
     """

@@ -32,19 +32,12 @@ class Watchdog:
         self._watching: tuple[subprocess.Popen[bytes], socket.socket] | None = None
 
     def install(self) -> None:
-        """Register the signal handler that dumps the worker's stacks when the GIL is held for too long.
-
-        Without this call, `begin` starts no watchdog process.
-        """
+        """Register the signal handler that dumps the stacks. Without it, `begin` does nothing."""
         self._installed = True
         faulthandler.register(_DUMP_STACKS, 2)
 
     def begin(self, thread: int | None, interval: float) -> None:
-        """Start the helper process that dumps the worker's stacks if the GIL is held for too long.
-
-        `thread` is the native id of the thread that must call `reset` every `interval` seconds. This does
-        nothing unless the watchdog was installed.
-        """
+        """Start the watchdog. The native thread `thread` must then call `reset` every `interval` seconds."""
         if not self._installed:
             return
         worker_end, watchdog_end = socket.socketpair()

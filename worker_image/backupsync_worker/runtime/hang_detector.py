@@ -32,10 +32,7 @@ HangAction = Literal["", "warn", "leave", "end"]
 
 
 class StallTimer:
-    """Measures how long the training thread has made no progress.
-
-    Only time in which the process ran counts, so a paused process or a sleeping machine is not a hang.
-    """
+    """Measures the time without progress. A paused process or a sleeping machine does not count."""
 
     def __init__(self, wire: WireSpec) -> None:
         self._warn_after_seconds = wire.stall_seconds
@@ -48,10 +45,8 @@ class StallTimer:
     def after(self, seconds: float, progress: int, *, joined: bool, asked: bool = False) -> HangAction:
         """Record that `seconds` more have passed. Any change in the counter `progress` resets the timer.
 
-        Returns what to do: "" for nothing, "warn", "end" to exit as hung, or "leave" to exit after SIGTERM.
-
-        A worker that has not yet `joined` the job at the aggregator may just be slow, so it exits only if
-        `asked` to by a SIGTERM that its program is not handling.
+        A worker that has not `joined` may just be slow, so it exits only if `asked` to by a SIGTERM that its
+        program is not handling.
         """
         if progress != self._progress:
             self._progress = progress
@@ -75,11 +70,7 @@ report of a hang shows those stacks instead of this process's own."""
 
 
 def handle_hang(action: HangAction, seconds: float, phase: str) -> None:
-    """Log the stacks of a program that has stalled for `seconds`, and exit if `action` says so.
-
-    "warn" only logs, "end" exits as hung, "leave" exits with code 0 after a SIGTERM, and "" does nothing.
-    `phase` names what the worker was doing, for the message.
-    """
+    """Log the stacks, and for "end" exit as hung, or for "leave" exit with code 0 after a SIGTERM."""
     if not action:
         return
     message = f"the program has made no progress for {seconds:.0f} s in the worker's '{phase}' phase"
@@ -96,10 +87,7 @@ def handle_hang(action: HangAction, seconds: float, phase: str) -> None:
 
 
 def format_stacks(stacks: dict[int, Stack]) -> str:
-    """Format `stacks`, which are keyed by thread ID, with the main thread last.
-
-    A final line that starts with `HANG_PREFIX` says where the main thread is.
-    """
+    """Put the main thread last, and end with a `HANG_PREFIX` line that says where it is."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     main = threading.main_thread().ident
     lines = []

@@ -14,10 +14,7 @@ class LocalRank(NamedTuple):
 
     @property
     def stream(self) -> tuple[int, ...]:
-        """The extra input for deriving random seeds, so that each process of a worker has its own numbers.
-
-        It holds the process's index, but is empty for process 0, as in a single-process worker.
-        """
+        """The extra input for this process's seeds. It is empty for process 0, as for a single process."""
         return (self.process,) if self.process else ()
 
     def share_of(self, parts: Sequence[T]) -> list[tuple[T, bool]]:

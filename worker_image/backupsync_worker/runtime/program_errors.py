@@ -37,10 +37,7 @@ _RUNPY: Final = "<frozen runpy>"
 
 
 def is_transient(error: BaseException) -> bool:
-    """Return whether a retry may help with an error of the user's program.
-
-    Examples are an interrupted download and a partly written file.
-    """
+    """Whether a retry may help, as with an interrupted download or a partly written file."""
     return any(_looks_transient(link) for link in _chain(error))
 
 
@@ -69,10 +66,7 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def trim_traceback(error: E) -> E:
-    """Drop the worker's own leading frames from the traceback of `error`, in place, and return it.
-
-    A traceback that has no other frames is kept complete.
-    """
+    """Drop the worker's own leading frames from the traceback in place, unless it has no others."""
     outer = error.__traceback__
     while outer is not None and _is_ours(outer):
         outer = outer.tb_next

@@ -15,11 +15,7 @@ from backupsync.spec import ProgramSpec
 
 
 def prepare_script(launch: WorkerLaunch, program: ProgramSpec) -> Path:
-    """Set up the environment and `sys.path` for the user's script, and return its file.
-
-    `launch`, the worker's configuration, names the program's directory and is exported to the environment.
-    Raises ProgramError if the script is missing.
-    """
+    """Export `launch`, set `sys.path`, and return the script's file, or raise ProgramError."""
     directory = resolve_links(launch.program_directory)
     os.environ.update(to_environment(launch))
     assert program.script is not None

@@ -27,10 +27,7 @@ _WARNINGS_LOGGER: Final = "py.warnings"
 
 
 class ShownOutput:
-    """Copies this process's output to the terminal of `backupsync run`, which shows one worker at a time.
-
-    It does nothing until it is installed.
-    """
+    """Once installed, copies this process's output to the terminal of `backupsync run`."""
 
     def __init__(self) -> None:
         self._records = -1
@@ -43,11 +40,9 @@ class ShownOutput:
         self._is_evaluating = False
 
     def install(self, launch: WorkerLaunch, process: int, *, is_script: bool) -> None:
-        """Start copying a worker process's output and warnings to `backupsync run`, if that started it.
+        """Start copying if `backupsync run` has started the worker. Call this after configuring logging.
 
-        `process` is the local rank; any but 0 copies only its warnings. `is_script` means that the program is
-        a script, which may print only in rank 0, so that only worker 0 asks to be shown. Call this after
-        logging has been configured.
+        `process` is the local rank; any but 0 copies only its warnings.
         """
         if self._start(launch, copies_streams=process == 0) and process == 0:
             self._is_starting = launch.rank == 0
@@ -114,10 +109,7 @@ class ShownOutput:
 
 
 def _log_without_copying(*names: str) -> None:
-    """Send these loggers' records to the worker's log only, and not to `backupsync run`'s terminal.
-
-    That command reports the worker's own errors and warnings itself.
-    """
+    """Keep these loggers off the terminal, where `backupsync run` reports the same things itself."""
     handler = logging.StreamHandler(lossy_stream(2))
     handler.setFormatter(next((ours.formatter for ours in logging.getLogger().handlers), None))
     for logger in map(logging.getLogger, names):

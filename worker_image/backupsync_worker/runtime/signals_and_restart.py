@@ -36,10 +36,7 @@ class StopRequest:
         self._pid = os.getpid()
 
     def install(self) -> None:
-        """Install the worker's SIGTERM handler, and ignore SIGINT. Call it from the main thread.
-
-        Ctrl-C is handled by `backupsync run`, which started the worker.
-        """
+        """From the main thread, handle SIGTERM, and ignore SIGINT, which `backupsync run` handles."""
         self._pid = os.getpid()
         signal.signal(signal.SIGINT, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, self._on_terminate)
@@ -94,12 +91,11 @@ class StartupState(NamedTuple):
         return cls(dict(os.environ), str(Path.cwd()))
 
     def restart(self, start: int) -> Exit:
-        """Restart this worker process with exec, unnoticed by the kubelet.
+        """Restart this process with exec, unnoticed by the kubelet, as its restart number `start`.
 
-        `start` is the new process's restart count. This returns, with an exit code, only if a stop was
-        requested or the exec has failed. The connection to the aggregator must already be closed. Children,
-        descriptors and signal handlers do not survive. SIGTERM stays blocked across the exec, until the new
-        process can handle it.
+        This returns, with an exit code, only if a stop was requested or the exec has failed. The connection
+        to the aggregator must already be closed. Children, descriptors and signal handlers do not survive.
+        SIGTERM stays blocked across the exec, until the new process can handle it.
         """
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
         if STOP.requested:

@@ -74,10 +74,7 @@ class LoggedValues:
         self._pending.append({n: v.detach() if isinstance(v, Tensor) else v for n, v in metrics.items()})
 
     def flush(self) -> None:
-        """Read, validate and record the metrics that `append` has queued.
-
-        Raises ProgramError if one is invalid, or if a step has more than `MAX_METRICS` different names.
-        """
+        """Record what `append` has queued. Raises ProgramError for invalid or too many metrics."""
         while self._pending:
             values = validate_metrics("log()", self._pending.pop(0))
             self._target.update(values)
@@ -99,20 +96,13 @@ class LoggedValues:
         self._target = self._unpushed
 
     def end_pass(self) -> None:
-        """Stop collecting metrics for the current micro-batch, at the end of the training loop's body.
-
-        If it has not passed a loss to `push()`, its metrics count as logged outside the loop.
-        """
+        """End the loop's body. Without a `push()`, its metrics count as logged outside the loop."""
         self._outside.update(self._unpushed)
         self._unpushed = {}
         self._target = self._outside
 
     def pushed(self, weight: float | None) -> None:
-        """Assign the metrics logged so far to the micro-batch whose loss was just passed to `push()`.
-
-        `weight` is that loss's weight, with which the metrics are averaged too. None discards them, for a
-        micro-batch that is skipped or that repeats another process's data.
-        """
+        """Give the metrics so far the weight of the pushed loss. None discards them, as for padding."""
         before = self._unpushed
         self._unpushed = {}
         self._target = {}
@@ -121,10 +111,7 @@ class LoggedValues:
             self._after_push.append(WeightedValues(self._target, weight))
 
     def take(self, ticket: int) -> ProcessLog:
-        """Remove and return this process's metrics for a finished gradient.
-
-        `ticket` is the index of its mini-batch.
-        """
+        """Remove and return this process's metrics for a finished gradient."""
         outside = [WeightedValues(self._outside, 1.0)]
         log = ProcessLog(ticket, self._last_sent, self._before_push, self._earlier_after_push, outside)
         self._earlier_after_push = self._earlier_after_push | {ticket: self._after_push}
@@ -134,11 +121,7 @@ class LoggedValues:
         return log
 
     def prune(self, sender: ProcessLog) -> None:
-        """Discard the metrics logged after old gradients' `push()`, once no gradient will carry them.
-
-        Such metrics are sent with the following gradient, so only those of the latest one and of the last
-        sent one are kept. `sender` is the log of the worker's process that sends the gradients.
-        """
+        """Keep only the metrics logged after a `push()` that `sender`'s next gradient may still carry."""
         needed = sender.ticket, sender.last_sent
         self._earlier_after_push = {
             ticket: values for ticket, values in self._earlier_after_push.items() if ticket in needed
@@ -147,9 +130,8 @@ class LoggedValues:
     def means(self, logs: Sequence[ProcessLog], *, previous_accepted: bool) -> dict[str, float]:
         """Return each logged metric's mean over the worker's processes, to be sent with the gradient.
 
-        `logs` has one entry per process. `previous_accepted` says whether the aggregator accepted the
-        worker's previous gradient. If not, the metrics that it carried from outside the training loop, or
-        from after an earlier `push()`, are sent again.
+        If the previous gradient was not accepted, the metrics that it carried from outside the training loop,
+        or from after an earlier `push()`, are sent again.
         """
         late = [part for log in logs for part in log.after_push.get(self._last_sent, ())]
         if logs:
@@ -169,10 +151,7 @@ class LoggedValues:
         return _newest(self._undelivered | own)
 
     def _mean(self, parts: list[WeightedValues]) -> dict[str, float]:
-        """Return each logged metric's weighted mean over the micro-batches in which it was finite.
-
-        A metric that never was stays NaN, and the aggregator reports it.
-        """
+        """Average each metric where it was finite. One that never was stays NaN, and is reported."""
         weights = [part.weight for part in parts]
         means = mean_of([part.values for part in parts], weights)
         not_finite = [name for name, value in means.items() if not math.isfinite(value)]

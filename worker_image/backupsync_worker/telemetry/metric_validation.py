@@ -14,10 +14,7 @@ _MAX_LISTED_PROBLEMS = 3
 
 
 def validate_metrics(source: str, values: object) -> dict[str, float]:
-    """Return the program's metrics as floats. They must be a mapping of at most 64 names to numbers.
-
-    Raises ProgramError otherwise, naming `source`, the call that supplied them.
-    """
+    """Return the metrics as floats, or raise a ProgramError that names the call `source`."""
     values = _require_mapping(source, values)
     if len(values) > MAX_METRICS:
         raise ProgramError(_too_many(source, len(values)))
@@ -78,10 +75,6 @@ def _valid_name(source: str, name: object) -> str:
 
 
 def _to_number(source: str, name: str, value: Any) -> float:
-    """Convert a Python number, a NumPy scalar or a one-element tensor to a float.
-
-    Raises ProgramError for anything else, with the metric's `name` and `source`, the call that supplied it.
-    """
     if not isinstance(value, str | bytes):
         try:
             return float(value.detach() if isinstance(value, torch.Tensor) else value)

@@ -36,10 +36,7 @@ _THREAD_CLOCK: Final = 0b110
 
 
 class ScriptThreads:
-    """Measures the CPU use of the Python threads that the script or its libraries have started.
-
-    Native threads are not included.
-    """
+    """Measures the CPU use of the script's and its libraries' Python threads, but not of native ones."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -119,14 +116,11 @@ def _is_of_script(thread: Thread, stack: Stack | None) -> bool:
 
 
 def _cpu_seconds(threads: Iterable[Thread]) -> dict[Thread, float]:
-    """Return the CPU time that each thread has used, leaving out any that has ended.
-
-    It builds the clock's ID itself, because `pthread_getcpuclockid` may crash if a thread has just ended.
-    """
     seconds = {}
     for thread in threads:
         if thread.native_id is not None:
             with suppress(OSError):
+                # `pthread_getcpuclockid` may crash if a thread has just ended, so the ID is built here.
                 seconds[thread] = time.clock_gettime(~thread.native_id << 3 | _THREAD_CLOCK)
     return seconds
 

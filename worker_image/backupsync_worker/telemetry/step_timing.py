@@ -38,10 +38,7 @@ class Usage:
 
 @dataclass
 class Stopwatch:
-    """Times a worker's step, in which it computes and sends one gradient.
-
-    Time that is not spent on reading data or on sending counts as compute.
-    """
+    """Times a worker's step. Whatever is not reading data or sending counts as compute."""
 
     began: float = field(default_factory=time.monotonic)
     injected: float = 0.0

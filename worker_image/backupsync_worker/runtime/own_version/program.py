@@ -69,10 +69,7 @@ class Program(msgspec.Struct, frozen=True):
 
 
 class OwnVersion(ProgramFiles):
-    """Keeps one process on the job's version of the program, for the rest of its life.
-
-    `refuse` is called with an error before the process uses another version of a file.
-    """
+    """Keeps a process on the job's version of the program, and calls `refuse` before it uses another."""
 
     def __init__(self, program: Program, refuse: Callable[[str], NoReturn]) -> None:
         super().__init__()
