@@ -37,8 +37,8 @@ class Accumulation:
     """Accumulates one gradient over its micro-batches.
 
     The constructor discards the previous gradient, restores the buffers to their last received values, and
-    seeds the random generators from `ticket`, the mini-batch's index. `check` is called between micro-batches
-    and between the gradient's chunks; if it raises `Abandon`, the caller must call `abandon`.
+    seeds the random generators. `check` is called between micro-batches and between the gradient's chunks; if
+    it raises `Abandon`, the caller must call `abandon`.
     """
 
     def __init__(
@@ -54,11 +54,7 @@ class Accumulation:
         stream: tuple[int, ...] = (),
         repeatable_in: int | None = None,
     ) -> None:
-        """Begin the gradient of the mini-batch with index `ticket`, for the model in `flat`.
-
-        `on_chunk` sends each chunk of the gradient, and `check` may raise `Abandon` to stop computing it. The
-        random numbers depend on the job's `seed`, on `ticket`, and on `stream`, which differs between a
-        worker's processes.
+        """Seed the generators from `seed`, `ticket` and `stream`, which differs between a worker's processes.
 
         With `half`, forward runs in float16, so the loss is scaled and no chunk is sent during backward. With
         `local`, backward sends nothing, because local optimizer steps or an all-reduce need the gradients
@@ -99,11 +95,9 @@ class Accumulation:
     def add(self, loss: Tensor, examples: int, weight: float, last: bool) -> None:
         """Run backward on `loss`, the mean over a micro-batch of `examples`, times `weight`.
 
-        The `last` micro-batch starts sending the gradient, unless the constructor was given `local`.
-
-        Raises ProgramError if the loss is not a differentiable scalar, or if the program ran backward itself
-        or kept an old graph. Also raises whatever the constructor's callback `check` raises, such as
-        `Abandon`.
+        The `last` micro-batch starts sending the gradient, unless the constructor was given `local`. Raises
+        ProgramError if the loss is not a differentiable scalar, or if the program ran backward itself or kept
+        an old graph.
         """
         _require_scalar(loss)
         if self._loss is None:
@@ -133,50 +127,32 @@ class Accumulation:
         return self.has_left_out and not self.kept
 
     def leave_out(self, examples: int) -> None:
-        """Exclude a micro-batch of `examples` from the mean gradient.
-
-        The caller must then pass that micro-batch to the method `skip`.
-        """
+        """Exclude a micro-batch from the mean gradient. The caller must then pass it to `skip`."""
         self._left_out += examples
         self.has_left_out = True
 
     def renormalize(self, remaining: int) -> float:
-        """Scale up the gradient so far, so that it becomes the mean over the examples that were not skipped.
-
-        `remaining` is the number of the mini-batch's examples that have not been computed yet. Returns the
-        factor, by which their losses must be multiplied too.
-        """
+        """Make up for skipped examples, and return the factor, which the `remaining` ones need too."""
         factor = 1 + self._left_out / (self.kept - self._stepped + remaining or 1)
         self.rescale(factor)
         return factor
 
     def rescale(self, factor: float) -> None:
-        """Multiply the gradient and loss accumulated so far by `factor`.
-
-        This is needed because the sum of the weights of the micro-batches' losses is known only at the last
-        one.
-        """
+        """Scale the gradient and loss so far, as the sum of the weights is known only at the end."""
         if self._loss is not None and factor != 1.0:
             self._loss = self._loss * factor
             gradients = [p.grad for p in self._flat.model.parameters() if p.grad is not None]
             torch._foreach_mul_(gradients, factor)
 
     def skip(self, examples: int, last: bool) -> None:
-        """Count a micro-batch without running backward, as when its weight is 0 and its loss may be NaN.
-
-        `examples` is its size. If it is the mini-batch's `last` one, sending the gradient starts, unless the
-        constructor was given `local`.
-        """
+        """Count a micro-batch as `add` does, but without backward, as when its weight is 0."""
         self._check()
         self._examples += examples
         if last and not self._local:
             self._flat.gradient.begin(self._deliver)
 
     def close_step(self) -> tuple[float, int]:
-        """End the mini-batch of one local step; return its loss and its number of unskipped examples.
-
-        Raises ProgramError if no trainable parameter got a gradient.
-        """
+        """End a local step, and return its loss and unskipped examples. It must have had a gradient."""
         self._examples = self.kept
         self._left_out = 0
         examples = self._examples - self._stepped
@@ -188,19 +164,12 @@ class Accumulation:
         return loss, examples
 
     def finish_steps(self) -> ComputedGradient:
-        """With `localSteps`, send the worker's result after its last local optimizer step.
-
-        The caller has put the parameters' differences over those steps into `.grad`. They are sent in place
-        of a gradient, and their summary is returned.
-        """
+        """Send the differences over the local steps, which the caller has put into `.grad`."""
         self._flat.gradient.begin(self._deliver)
         return self.finish()
 
     def finish(self) -> ComputedGradient:
-        """Send the gradient's remaining chunks, and return its summary.
-
-        Raises ProgramError if no trainable parameter got a gradient, or if the program created a new one.
-        """
+        """Send the remaining chunks. Raises ProgramError without any gradient, or for a new parameter."""
         self._changes.check_new_parameters()
         summary = self._flat.gradient.finish()
         self._require_trained(len(summary.absent) < len(self._flat.schema.trainable))
@@ -226,10 +195,7 @@ class Accumulation:
 
 
 def autocast_context(autocast: str, device: torch.device) -> AbstractContextManager[Any]:
-    """Return the autocast context for forward and loss, given the manifest's setting `autocast`.
-
-    The context does nothing if autocast is off. Raises ProgramError if `device` cannot use the dtype.
-    """
+    """Return the context for forward and loss, or raise ProgramError if `device` cannot use the dtype."""
     dtype = autocast_dtype(autocast, device)
     return nullcontext() if dtype is None else torch.autocast(device.type, dtype)
 

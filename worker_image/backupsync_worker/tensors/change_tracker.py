@@ -50,11 +50,7 @@ class ChangeTracker:
     """
 
     def __init__(self, flat: ModelLayout, state: ProgramState, *, steps: bool = False) -> None:
-        """Watch the model of `flat`, and the program's `state`.
-
-        `steps` means that workers take local optimizer steps, and so send changes of the trainable parameters
-        anyway.
-        """
+        """`steps` means that workers take local steps, and so send changes of trainable parameters anyway."""
         self._has_local_steps = steps
         self._owner = weakref.ref(flat)
         self._watched = WatchedParameters()
@@ -107,29 +103,18 @@ class ChangeTracker:
         )
 
     def on_load(self, section: Section, source: ChunkedArray[Bytes]) -> None:
-        """Record that tensors from the aggregator were just loaded into the model, to detect later writes.
-
-        `section` is "moving" for those that are sent with every update, or "frozen" for those that are sent
-        once. `source` holds the loaded bytes, and must stay unchanged until the mini-batch ends.
-        """
+        """Watch a section that was just loaded. `source` must stay unchanged until the mini-batch ends."""
         if section == "frozen" or not self._has_local_steps:
             self._watched.load(section, source)
         if section == "moving":
             self._post_push.restore(self._flat)
 
     def on_late_load(self, *, written: bool) -> None:
-        """Restart watching the parameters for writes, once all have arrived from the aggregator.
-
-        This is for a forward pass that began while they were still arriving. `written` says whether it may
-        have written to any parameter meanwhile.
-        """
+        """Restart watching once all parameters have arrived during a forward pass, which may have written."""
         self._watched.complete_load(written=written)
 
     def before_backward(self, loss: Tensor, *, first: bool) -> None:
-        """Start training newly unfrozen parameters. `first` marks the first micro-batch.
-
-        Raises ProgramError if the loss would train a tensor outside the model.
-        """
+        """Start training newly unfrozen parameters, and refuse a loss that trains one outside the model."""
         if first:
             self._unregistered.check(loss, self._flat.model.parameters(), self.notice)
         if any(map(_NEEDS_GRADIENT, self._untrained.values())):
@@ -142,8 +127,8 @@ class ChangeTracker:
     def check_new_parameters(self, absent: tuple[int, ...] | None = None) -> None:
         """Raise ProgramError if the program created a parameter, which other workers would not have.
 
-        It checks only when that is likely, such as when `absent`, the positions of the parameters without a
-        gradient, has changed. A frozen parameter may be replaced.
+        It checks only when that is likely, such as when `absent` has changed. A frozen parameter may be
+        replaced.
         """
         absent_changed = absent is not None and absent != self._absent
         if not (self._watched.thorough or self._replaced or self._registered or absent_changed):
@@ -168,11 +153,7 @@ class ChangeTracker:
             self.on_layout_change()
 
     def settle(self, absent: tuple[int, ...]) -> None:
-        """After a mini-batch's gradient, find the model's tensors that the program has written or reshaped.
-
-        They are synchronized between workers from now on. `absent` has the positions of the trainable
-        parameters that got no gradient.
-        """
+        """After a gradient, find the tensors that were written or reshaped, and share them from now on."""
         thorough = self._watched.thorough
         self.local.check(thorough=thorough)
         if self._absent != absent or self._registered:
@@ -186,10 +167,7 @@ class ChangeTracker:
             self._post_push.snapshot(self._flat, thorough=thorough)
 
     def share_early(self, *, is_loaded: bool) -> None:
-        """Before a mini-batch's forward pass, find what the program has changed so far, as `settle` does.
-
-        Unless the model `is_loaded`, trainable parameters are still arriving, and must not have been written.
-        """
+        """Like `settle`, but before forward. Unless `is_loaded`, trainable parameters are still arriving."""
         self.check_new_parameters()
         written = self._watched.find_written(("frozen", "moving") if is_loaded else ("frozen",))
         self._share(written, thorough=self._watched.thorough)
@@ -215,10 +193,7 @@ class ChangeTracker:
             self._adopt(schema)
 
     def check_after_push(self) -> None:
-        """Check what a custom training loop has written to the model since it sent its gradient.
-
-        Raises ProgramError if it has written to trainable parameters.
-        """
+        """Check a custom loop's writes since its push. Raises ProgramError for a trainable parameter."""
         if self.custom_loop:
             self._post_push.check(self._flat)
 
@@ -275,10 +250,6 @@ class ChangeTracker:
         self.on_schema_change(flat.schema)
 
     def _check_replacement(self, path: str, old: nn.Parameter, new: nn.Parameter) -> None:
-        """Raise ProgramError unless `old` and its replacement `new` are both frozen and have the same shape.
-
-        `path` is the parameter's name in the model.
-        """
         role = next((place.role for place in self._flat.places.values() if place.first is old), None)
         if role not in ("frozen", "written") or new.requires_grad or new.shape != old.shape:
             raise ProgramError(f"parameter {path!r}: was replaced during training; modify it in place")
@@ -293,10 +264,7 @@ def _on_registration(module: nn.Module, *_: object) -> None:
 
 @cache
 def _watch_registrations() -> None:
-    """Install global torch hooks that tell the `ChangeTracker`s of new parameters, buffers and submodules.
-
-    They are never removed, because a tracker's finalizer could remove one while torch iterates over them.
-    """
+    """The hooks are never removed, since a finalizer could remove one while torch iterates over them."""
     for register in (
         register_module_parameter_registration_hook,
         register_module_buffer_registration_hook,

@@ -34,10 +34,7 @@ Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
 
 
 def autocast_dtype(autocast: str, device: torch.device) -> torch.dtype | None:
-    """Return the dtype for `spec.training.autocast`, or None if autocast is off.
-
-    Raises ProgramError for float16 without CUDA.
-    """
+    """Return None if autocast is off. Raises ProgramError for float16 without CUDA."""
     if autocast == "None":
         return None
     if autocast == "float16" and device.type != "cuda":
@@ -49,10 +46,7 @@ def autocast_dtype(autocast: str, device: torch.device) -> torch.dtype | None:
 
 
 def to_device(data: Any, device: torch.device, pin_memory: bool = False) -> Any:
-    """Move the tensors in nested `data` (tuples, lists, mappings, anything with `.to`) to `device`.
-
-    With `pin_memory` and a CUDA device, they are copied asynchronously through pinned memory.
-    """
+    """Move the tensors in nested `data`. With `pin_memory`, copies to a GPU are asynchronous."""
 
     def move(value: Any) -> Any:
         if pin_memory and device.type == "cuda" and _can_pin(value):
@@ -121,11 +115,7 @@ def _apply(function: Callable[[Any], Any], data: Any) -> Any:
 
 
 def _mapping(like: Mapping[Any, Any], moved: dict[Any, Any]) -> Mapping[Any, Any]:
-    """Return a copy of the mapping `like` with the values in `moved`, so that its type is kept.
-
-    A defaultdict also keeps its factory. For a plain dict or an immutable mapping, `moved` itself is
-    returned.
-    """
+    """Return `moved` with the type of a mutable `like`, and with its factory if it is a defaultdict."""
     if type(like) is dict or not isinstance(like, MutableMapping):
         return moved
     clone = copy.copy(like)
@@ -144,11 +134,7 @@ def bytes_of(tensor: Tensor) -> Bytes:
 
 
 def is_plain(value: object) -> bool:
-    """Return whether `value` is an ordinary contiguous CPU tensor, whose memory can be read as its values.
-
-    Sparse, nested and quantized tensors are not, nor are conjugate or negative views, or subclasses other
-    than `nn.Parameter`.
-    """
+    """Return whether `value` is an ordinary contiguous CPU tensor, whose memory can be read as its values."""
     if type(value) is not Tensor and type(value) is not nn.Parameter:
         return False
     special = value.is_nested or value.is_quantized or value.is_conj() or value.is_neg()
@@ -207,10 +193,7 @@ class CudaCopier:
 
     @contextmanager
     def copying(self) -> Iterator[PendingCopy]:
-        """Run the block on the copy stream, after the streams that `note_gradient` has recorded.
-
-        Yields a CUDA event that marks the end of the block's work.
-        """
+        """Run the block on the copy stream, after those of `note_gradient`. The event marks its end."""
         while self._producers:
             self._stream.wait_stream(self._producers.pop())
         event = torch.cuda.Event()  # type: ignore[no-untyped-call]

@@ -14,10 +14,7 @@ from backupsync.wire.quantization import BLOCK, LEVELS, dither_ranges, dither_ta
 
 
 def quantize(pieces: Sequence[Tensor], seed: tuple[int, ...]) -> Tensor:
-    """Quantize gradient `pieces` to Int8, and return the bytes to send as a tensor on the same device.
-
-    Each piece is 1-D, float32, and from a different tensor. `seed` chooses the random rounding.
-    """
+    """Return the Int8 payload of 1-D float32 `pieces`, each of another tensor, on the same device."""
     table = _dither_table(pieces[0].device)
     sizes = [len(piece) for piece in pieces]
     zeros = table.new_zeros(BLOCK)

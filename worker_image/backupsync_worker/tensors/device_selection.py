@@ -76,13 +76,10 @@ def set_up_device(launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank) ->
 def _gpu_problem(
     name: str, launch: WorkerLaunch, spec: JobSpec, local_rank: LocalRank
 ) -> DeviceProblem | None:
-    """Return why the worker's GPUs cannot be used; None if they can, or if no GPU is expected.
-
-    It checks those of all the worker's processes, so that they all choose the same kind of device.
-    """
     if not (launch.gpus or gpus_in(spec.worker.template) or machine_has_gpu()):
         return None
     first = int(name.partition(":")[2] or 0)
+    # The GPUs of all processes are checked, so that they all choose the same kind of device.
     needed = range(first, first + local_rank.processes)
     return find_gpu_problem(needed, given=launch.gpus or 0)
 
@@ -115,10 +112,7 @@ def select_device(name: str, local_rank: LocalRank = SINGLE_PROCESS) -> None:
 
 
 def resolve_device(name: str) -> torch.device:
-    """Return the device for auto, cpu, cuda or cuda:INDEX. A GPU without an index is the current one.
-
-    Raises BackupSyncError if the requested CUDA device does not exist.
-    """
+    """Resolve auto, cpu, cuda (the current GPU) or cuda:INDEX. A missing GPU raises BackupSyncError."""
     if name == "cpu":
         return CPU
     available = torch.cuda.device_count() if torch.cuda.is_available() else 0
@@ -158,10 +152,7 @@ def move_model(model: nn.Module, target: torch.device, processes: int) -> nn.Mod
 
 
 def describe_devices(model: nn.Module, processes: int) -> str:
-    """Name the devices of a worker for its status: `cpu`, `cuda:0 (NVIDIA L4)` or `cuda:0-7 (NVIDIA L4)`.
-
-    `processes` is the worker's number of processes. If there are several, each is taken to have one GPU.
-    """
+    """Name a worker's devices for its status: `cpu`, `cuda:0 (NVIDIA L4)` or `cuda:0-7 (NVIDIA L4)`."""
     indexes = sorted({parameter.device.index for parameter in model.parameters() if parameter.is_cuda})
     if not indexes:
         return "cpu"

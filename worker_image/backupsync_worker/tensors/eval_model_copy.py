@@ -43,10 +43,7 @@ Objects = dict[str, dict[str, Any]]
 
 
 def object_attributes(model: nn.Module) -> Objects:
-    """Return each module's attributes that hold more than numbers, strings and tensors.
-
-    Call it when the model is copied. `sync_copy` later uses the result to see which of them have changed.
-    """
+    """Return each module's attributes that hold more than numbers, strings and tensors, for `sync_copy`."""
     return {name: _objects(module) for name, module in model.named_modules()}
 
 
@@ -92,10 +89,7 @@ def copy_model(
 
 
 def _held_outside(model: nn.Module, evaluate: object) -> Iterator[Any]:
-    """Yield the objects that `evaluate` can reach without going through an `nn.Module`.
-
-    The model's copy for evaluation shares these. Modules, functions and random generators are left out.
-    """
+    """Yield what `evaluate` can reach without going through a module, which the copy then shares."""
     attributes = [vars(module) for module in model.modules()]
     internals = {id(own.get(name)) for own in attributes for name in _MODULE_INTERNALS}
     internals.update(map(id, attributes))
@@ -105,10 +99,7 @@ def _held_outside(model: nn.Module, evaluate: object) -> Iterator[Any]:
 
 
 def module_pairs(model: nn.Module, twin: nn.Module) -> list[Pair]:
-    """Return (original, copy) pairs of the modules and parameters of `model` and its earlier copy `twin`.
-
-    They are matched by name and type. The dicts that hold the submodules are paired too.
-    """
+    """Pair the modules, their dicts of submodules and the parameters with `twin`'s, by name and type."""
     copies = dict([*twin.named_modules(), *twin.named_parameters()])
     originals = [*model.named_modules(), *model.named_parameters()]
     pairs: list[Pair] = [
@@ -128,8 +119,8 @@ def _hook_tables(model: nn.Module) -> Iterator[dict[int, Any]]:
 def _rebind(function: FunctionType, copies: Mapping[int, Any], moved: dict[int, Any]) -> FunctionType:
     """Return `function` with its closure pointing at the model's copy; itself if nothing changes.
 
-    `copies` is the memo of `deepcopy`, which has each object's copy by the original's `id`. `moved` collects
-    the functions already visited, by `id`, so that a closure that refers to itself does not recurse forever.
+    `copies` is the memo of `deepcopy`. `moved` has the visited functions, since a closure may refer to
+    itself.
     """
     moved[id(function)] = function
     cells = function.__closure__ or ()
@@ -144,10 +135,6 @@ def _rebind(function: FunctionType, copies: Mapping[int, Any], moved: dict[int, 
 
 
 def _cell(cell: CellType, copies: Mapping[int, Any], moved: dict[int, Any]) -> CellType:
-    """Return a closure cell whose content is rebound to the model's copy, or `cell` if nothing changes.
-
-    `copies` is the memo of `deepcopy`, and `moved` has the functions already visited, both by `id`.
-    """
     try:
         content = cell.cell_contents
     except ValueError:  # it is empty
@@ -171,10 +158,7 @@ def _counterpart(value: Any, copies: Mapping[int, Any], moved: dict[int, Any]) -
 
 
 def _in_use(value: Any, copies: Mapping[int, Any]) -> Any:
-    """Return the evaluation copy of `value` from `copies` (by `id`), or `value` if it has none.
-
-    A container or namespace is returned itself, because it takes on its copy's state during an evaluation.
-    """
+    # A container or namespace takes on its copy's state during an evaluation.
     takes_copied_state = type(value) in (*CONTAINERS, SimpleNamespace)
     return value if takes_copied_state else copies.get(id(value), value)
 
@@ -250,10 +234,7 @@ def _plain_copy(value: Any) -> Any:
 
 
 def _non_leaf_tensors(model: nn.Module, seen: set[int]) -> Iterator[Tensor]:
-    """Yield the non-leaf tensors in the attributes of the model's modules, which torch cannot deep-copy.
-
-    Objects whose ids are in `seen` are skipped, and those that are visited are added to it.
-    """
+    """Yield the non-leaf tensors in the modules' attributes, which torch cannot deep-copy."""
     waiting: list[Any] = [vars(module) for module in model.modules()]
     while waiting:
         value = waiting.pop()

@@ -34,11 +34,7 @@ def is_plain_instance(value: Any) -> bool:
 
 @contextmanager
 def use_copied_state(pairs: Iterable[Pair]) -> Iterator[None]:
-    """Within the block, give each of the model's objects the state of its copy for evaluation.
-
-    `pairs` holds (original, copy). Afterwards the originals are as before, and only the copies keep the
-    block's changes.
-    """
+    """Give each original its copy's state for the block. Only the copies keep the block's changes."""
     instances: list[Pair] = []
     containers: list[Pair] = []
     tensors: list[Pair] = []

@@ -53,9 +53,8 @@ class FlatModel(ModelLayout):
     ) -> None:
         """Wrap `model`, and track the program's changes to it if it `trains`.
 
-        Gradients are sent as `wire_dtype`, in chunks of `chunk_bytes`. `steps` means that workers take local
-        optimizer steps. `local` names the frozen parameters that each process loads itself. `program` is the
-        user's `Program`, if there is one.
+        `steps` means that workers take local optimizer steps. `local` names the frozen parameters that each
+        process loads itself.
         """
         super().__init__(model, local)
         self.state = ProgramState(model, self.places, program)
@@ -80,10 +79,7 @@ class FlatModel(ModelLayout):
 
     @property
     def gradient(self) -> GradientPush:
-        """The object that collects the model's gradient during backward, and emits it in chunks for sending.
-
-        It is created on first use, because a copy of the model for evaluation needs none.
-        """
+        """Created on first use, because a copy of the model for evaluation needs none."""
         if self._push is None:
             slots = self.schema.gradient
             self._push = GradientPush(slots, self.trainable, str(self.wire_dtype), self._chunk_bytes)
@@ -140,10 +136,9 @@ class FlatModel(ModelLayout):
         return value.masked_fill_(value == self.clean[slot.entry.name].to(value.device), float("nan"))
 
     def load(self, section: Section, *chunks: Buffer) -> None:
-        """Write received bytes into the model's frozen tensors, or into all its others ("moving").
+        """Load a section's chunks, or raise ValueError if their total length is wrong.
 
-        The chunks may be read-only. Shared memory must stay unchanged until the next load. Raises ValueError
-        if their total length is wrong.
+        The chunks may be read-only. Shared memory must stay unchanged until the next load.
         """
         slots = self.schema.moving if section == "moving" else self.schema.frozen
         expected = self.schema.section_bytes(slots)
@@ -167,11 +162,7 @@ class FlatModel(ModelLayout):
     def load_slots(
         self, source: ChunkedArray[Bytes], slots: Iterable[Slot], section: Section = "moving"
     ) -> None:
-        """Copy only the tensors of the layout entries `slots` from `source`, received bytes, into the model.
-
-        These must include all that the program writes. The others are memory-mapped, or are loaded later.
-        `section` says whether `source` holds the "frozen" tensors or all others ("moving").
-        """
+        """Copy only `slots`, which must include all that the program writes."""
         if section == "moving":
             self._release_outdated()
         to_copy = [(slot, tensor) for slot in slots for tensor in self._reshaped(slot)]
@@ -232,10 +223,7 @@ class FlatModel(ModelLayout):
         self._reset_buffers()
 
     def _reset_buffers(self) -> None:
-        """Restore the model's buffers, such as BatchNorm statistics, to the values that were last received.
-
-        The forward pass of an abandoned gradient then has no effect.
-        """
+        """Restore the buffers as last received, so that an abandoned forward pass has no effect."""
         with torch.no_grad():
             for slot in self.schema.buffer_section:
                 saved = self.clean[slot.entry.name]
@@ -269,11 +257,7 @@ class FlatModel(ModelLayout):
     def _fill(
         self, section: Section, source: ChunkedArray[Bytes], tensors: list[tuple[Slot, Tensor]]
     ) -> None:
-        """Copy the received bytes in `source` directly into contiguous CPU `tensors`.
-
-        If `section` is "moving" (the tensors that are not frozen), it also keeps a copy of the model's
-        buffers.
-        """
+        """Copy `source` directly into contiguous CPU `tensors`, and keep a copy of any buffers."""
         if section == "moving" and self._received_views:
             fill(self._received.numpy(), source, len(source) - len(self._received))
         buffers: list[tuple[Tensor, Tensor]] = []
@@ -291,19 +275,13 @@ class FlatModel(ModelLayout):
         return flat
 
     def _buffer_bytes(self, section: Section) -> int:
-        """Return the staging buffer size for GPU copies of the "frozen" tensors, or all others ("moving").
-
-        Frozen weights get small buffers, as they may fill the GPU. The others get the full size, which fits
-        into the memory that their gradients will need.
-        """
         frozen = self.schema.section_bytes(self.schema.frozen)
+        # Frozen weights may fill the GPU. For the others, a full buffer fits into the memory that their
+        # gradients will need.
         return BUFFER_BYTES if section == "moving" else small_buffer_bytes(frozen)
 
     def _map(self, section: ReadOnlyMapping) -> MappedParameters | None:
-        """Memory-map `section`, the aggregator's shared parameters, into the model's tensors where possible.
-
-        Returns the mapping, which lists the tensors that must still be copied; None on failure.
-        """
+        """Map the aggregator's shared parameters into the model where possible. Return None on failure."""
         try:
             if self._mapped is None:
                 tensors = [(slot, self.places[slot.entry.name]) for slot in self.schema.moving]

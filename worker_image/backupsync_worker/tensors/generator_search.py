@@ -41,20 +41,14 @@ def is_generator(value: Any) -> bool:
 
 
 def generators_held_by(owners: Iterable[Any]) -> list[Any]:
-    """Return the random generators in the attributes of `owners`, at any depth.
-
-    The variables of their classes and modules are left out, and so are the objects of bound methods.
-    """
+    """Search `owners` at any depth, but not their classes, modules or the objects of bound methods."""
     roots = {str(index): owner for index, owner in enumerate(owners)}
     references = reachable(roots, ends=(type, ModuleType, MethodType))
     return [reference.value for reference in references if is_generator(reference.value)]
 
 
 def _seed_source(reference: Reference) -> Any:
-    """Return the random generator from which the referenced one got its seed, or else that one itself.
-
-    The source is known only inside a MONAI transform: the outermost one, such as `Compose`, seeds its parts.
-    """
+    """Return the generator that seeds this one, as MONAI's outermost transform does, or else itself."""
     source = reference.value
     holder = reference.holder
     while holder is not None and not issubclass(type(holder.value), type | ModuleType):

@@ -60,10 +60,7 @@ def state_digest(generator: Any) -> bytes:
 
 
 def move_generator(generator: Any, digest: bytes) -> None:
-    """Give a generator the state that follows from `digest`, but keep the seed that it reports.
-
-    A program may start it over from that seed, as with `manual_seed(generator.initial_seed())`.
-    """
+    """Set the state from `digest`, but keep `initial_seed()`, from which a program may start over."""
     number = int.from_bytes(digest[:16])
     match generator:
         case random.Random():

@@ -39,10 +39,7 @@ def machine_has_gpu() -> bool:
 
 
 def find_amd_access_problem() -> DeviceProblem | None:
-    """Return why this process may not open AMD's GPUs; None if it may, or if torch is not built for ROCm.
-
-    Their device files usually belong to the group `render`.
-    """
+    """Return why a ROCm build may not open the GPUs, whose files usually belong to the group `render`."""
     if torch.version.hip is None:
         return None
     problem = find_access_problem([_AMD_DRIVER_FILE, *sorted(_AMD_GPU_DIRECTORY.glob("renderD*"))])
@@ -50,11 +47,7 @@ def find_amd_access_problem() -> DeviceProblem | None:
 
 
 def find_gpu_problem(indexes: range, given: int) -> DeviceProblem | None:
-    """Return what keeps torch from using the GPUs with these indexes, or None if nothing does.
-
-    `given` is the pod's number of GPUs. An index beyond that is not reported here, as it is an error in the
-    manifest.
-    """
+    """Return what keeps torch from using these GPUs. An index beyond `given` is the manifest's error."""
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
         gpu_count = torch.cuda.device_count() if torch.cuda.is_available() else 0

@@ -47,10 +47,7 @@ class Narrowing:
         """The pieces that a GPU does not test, because the sample of their previous gradient has failed."""
 
     def on_host(self, begin: int, source: memoryview, target: memoryview) -> list[range]:
-        """Narrow what is exact in the chunk that starts at `begin`, and return those pieces.
-
-        They are read from `source` and written to `target`, which may be the same memory.
-        """
+        """Narrow the chunk's exact pieces into `target`, which may be `source` itself, and return them."""
         narrowed = []
         for piece in self._pieces[begin]:
             words = _words_of(piece, begin, source)

@@ -157,10 +157,7 @@ class GradientPush:
         return range(offset // self._item_bytes, (offset + size) // self._item_bytes)
 
     def write_into(self, memory: mmap | None) -> None:
-        """Write gradients into the aggregator's shared `memory`, or send them if it is None.
-
-        Gradients on a GPU are always sent, because they need pinned memory.
-        """
+        """Write gradients into shared `memory`, if any. A GPU's need pinned memory, and are always sent."""
         if memory is self._memory:
             return
         self._stop_collecting()
@@ -193,11 +190,7 @@ class GradientPush:
                 self._hooks[index] = self._hook(index)
 
     def finish(self) -> GradientSummary:
-        """After backward, send the gradients not sent yet, and set each `.grad` to None.
-
-        Returns the whole gradient's norm, whether it is finite, and which parameters had no gradient. Raises
-        ProgramError for a gradient that cannot be sent, such as a sparse one.
-        """
+        """Send the rest and clear each `.grad`. Raises ProgramError for one that cannot be sent."""
         absent = []
         if self._shared is not None:
             self._take_small()
@@ -253,10 +246,7 @@ class GradientPush:
         return places
 
     def _choose_memory(self) -> None:
-        """Choose where the next gradient is written: shared memory, or a flat array that is not in use.
-
-        The array is pinned if the gradient comes from a GPU.
-        """
+        """Choose shared memory for the next gradient, or a free flat array, which is pinned for a GPU."""
         if self._shared is not None:  # the aggregator reads it only between COMMIT and the next ticket
             self._places = self._shared
             return
@@ -338,10 +328,7 @@ class GradientPush:
             torch.linalg.vector_norm(grad, dtype=self._norm_dtype, out=self._norm_views[index])
 
     def _add_late(self, index: int, contribution: Tensor) -> Tensor:
-        """Add `contribution` to parameter `index`'s gradient in shared memory, and return the sum.
-
-        Raises ProgramError if the gradient was sent over the network instead, or was cast to another dtype.
-        """
+        """Add to a gradient in shared memory. Raises ProgramError if it was already sent or cast."""
         place = self._places[index]
         if self._shared is None or contribution.dtype is not place.dtype:
             raise self._refuse(
@@ -460,10 +447,7 @@ class GradientPush:
         return True
 
     def _drain(self, wait: bool) -> None:
-        """Send, in order, the buckets (groups of adjacent parameters) whose gradients backward has finished.
-
-        It stops at one that is still being staged, unless `wait` is set.
-        """
+        """Send the finished buckets in order. Unless `wait`, stop at one that is still being staged."""
         while self._ready:
             bucket = self._ready[0]
             if not wait and not bucket.is_staged:

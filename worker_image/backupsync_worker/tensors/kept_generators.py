@@ -46,10 +46,7 @@ class Entropy(int):
 
 
 class KeptGenerators:
-    """A registry of the random generators that the program has created without a seed, and holds on to.
-
-    They are seeded along with the global generators, so that each mini-batch gets its own random numbers.
-    """
+    """The program's unseeded generators, which are seeded along with the global ones for each mini-batch."""
 
     def __init__(self) -> None:
         self._generators: dict[str, Any] = {}
@@ -71,10 +68,7 @@ class KeptGenerators:
         one."""
 
     def enable(self) -> None:
-        """Start tracking the random generators that the program creates without a seed.
-
-        It patches `random.Random` for that. Call it before the program is imported.
-        """
+        """Start tracking, by patching `random.Random`. Call it before the program is imported."""
         if not self._enabled:
             self._enabled = True
             hooks: dict[str, Callable[..., Any]] = {
@@ -86,10 +80,7 @@ class KeptGenerators:
 
     @contextmanager
     def enabling(self) -> Iterator[None]:
-        """Within the block, track the random generators that the program creates without a seed.
-
-        Tracking lets the job seed them reproducibly. It stops after the block, unless it was already on.
-        """
+        """Track during the block, and afterwards only if tracking was already on."""
         was_enabled = self._enabled
         self.enable()
         try:
@@ -99,11 +90,7 @@ class KeptGenerators:
                 self.disable()
 
     def collect(self, **roots: Any) -> None:
-        """Search `roots` for random generators, and register each new one as unseeded or as seeded.
-
-        `roots` are objects such as the program and its dataset, by name. Global generators and `SystemRandom`
-        are left out. It does nothing before `enable`.
-        """
+        """Register each new generator in `roots` as unseeded or seeded, except global and system ones."""
         if not self._enabled:
             return
         for name, root in roots.items():
@@ -122,10 +109,7 @@ class KeptGenerators:
             self.seeded.move(self._step_digest)
 
     def collect_later(self, roots: dict[str, Any]) -> bool:
-        """Register the generators that training has created in `roots`, and return whether there are any.
-
-        They all count as seeded, because only some processes know them.
-        """
+        """Register what training has created as seeded, since only some processes know it. True if any."""
         return self._enabled and self._add_seeded(list(reachable(roots)), are_unused=False)
 
     def _add_seeded(self, references: list[Reference], *, are_unused: bool) -> bool:
@@ -145,10 +129,7 @@ class KeptGenerators:
         self.seeded = SeededGenerators()
 
     def reseeded(self) -> list[Any]:
-        """Return the random generators that the job seeds: the global ones, and the program's unseeded ones.
-
-        A copy of a dataset must share these instead of copying them.
-        """
+        """Return the generators that the job seeds, which a copy of a dataset must share."""
         return [*self._generators.values(), *global_generators()]
 
     def forget_seeded(self) -> None:
@@ -156,12 +137,11 @@ class KeptGenerators:
         self._generators = {name: kept for name, kept in self._generators.items() if _is_unseeded(kept)}
 
     def names_in(self, value: Any) -> dict[str, str] | None:
-        """Map the attribute path of each random generator in `value` to a name.
+        """Map the path of each generator in `value` to the name from which its seed is derived.
 
-        The name is the generator's key in this registry, or for a global one its path, and its seed is
-        derived from it. A data loader process that gets a copy of `value` passes the result to `adopt`, so
-        that it seeds its generators as the worker would. Returns None if the job does not track the program's
-        generators.
+        The name is its key in this registry, or for a global one its path. A data loader process that gets a
+        copy of `value` passes the result to `adopt`, so that it seeds its generators as the worker would.
+        Returns None if the job does not track the program's generators.
         """
         if not self._enabled:
             return None
@@ -175,11 +155,7 @@ class KeptGenerators:
         }
 
     def own_names_in(self, value: Any) -> dict[str, str]:
-        """Map the attribute path of each unseeded random generator in `value` to its key in this registry.
-
-        Unlike `names_in`, it leaves out the global generators of torch, NumPy and Python. The same paths lead
-        to the generators in a copy of `value`.
-        """
+        """Like `names_in`, but without the global generators of torch, NumPy and Python."""
         names = {id(generator): name for name, generator in self._generators.items()}
         found = find_generators({"": value})
         return {path: names[id(generator)] for path, generator, _ in found if id(generator) in names}
@@ -207,12 +183,7 @@ class KeptGenerators:
             }
 
     def adopt(self, value: Any, names: dict[str, str] | None) -> None:
-        """Make the job seed the random generators in `value` instead of those registered so far.
-
-        `value` is an unpickled copy of the worker's data, as in a loader process. `names`, from `names_in`,
-        gives the generators the names that they have in the worker, and so the same seeds. If it is
-        None, nothing changes.
-        """
+        """Seed only the generators in `value`, a copy of the worker's data, by the names from `names_in`."""
         if names is not None:
             self.enable()
             self._generators = {}
@@ -229,11 +200,7 @@ class KeptGenerators:
 
     @contextmanager
     def adopting(self, value: Any, names: dict[str, str] | None) -> Iterator[None]:
-        """Within the block, have the job seed the random generators in `value` in place of all others.
-
-        `value` is an unpickled copy of the worker's data, and `names` the result of `names_in` for the
-        original.
-        """
+        """Like `adopt`, but only within the block."""
         generators = self._generators
         seeded = self.seeded
         self.adopt(value, names)
@@ -254,11 +221,7 @@ class KeptGenerators:
                 restore()
 
     def seed(self, digest: bytes) -> None:
-        """Seed the random generators that the program has created without a seed.
-
-        Each gets its own seed, derived by hashing the bytes `digest`. So does any `random.Random()` that the
-        program creates later.
-        """
+        """Seed the unseeded generators from `digest`, and also any `random.Random()` created later."""
         self.seeded.move_back()
         self.digest = digest
         self.seed_existing(digest)
@@ -278,10 +241,7 @@ class KeptGenerators:
             self.seeded.move(digest, self._model_generator_ids)
 
     def seed_existing(self, digest: bytes) -> None:
-        """Seed the random generators that the program has already created without a seed.
-
-        Each gets its own seed, a hash of the bytes `digest` and of its name.
-        """
+        """Seed each existing unseeded generator with a hash of `digest` and its name."""
         for name, generator in list(self._generators.items()):
             own_digest = hashlib.sha256(digest + name.encode(errors="replace")).digest()
             _seed(generator, Entropy.from_bytes(own_digest[:16]))
@@ -304,11 +264,7 @@ class KeptGenerators:
     def _seed_python_generator(
         self, seed: Callable[..., None], generator: random.Random, a: Any = None, version: int = 2
     ) -> None:
-        """Stand in for `Random.seed`, so that the program's `random.Random()` gets a reproducible seed.
-
-        `seed` is the original method, and `a` and `version` are its arguments. A library's generator keeps
-        the system's entropy, since it may be used to make unique names.
-        """
+        """Wrap `Random.seed`. A library's generator keeps its entropy, as it may make unique names."""
         vars(generator)[_PYTHON_SEED] = None if isinstance(a, Entropy) else a
         creator = _creator_of_generator()
         if creator is not None and a is None and not is_library(creator.f_globals):
@@ -326,10 +282,7 @@ def _creator_of_generator() -> FrameType | None:
 
 
 def _reduce_python_generator(reduce: Callable[..., Any], generator: random.Random) -> Any:
-    """Stand in for `Random.__reduce__`, so that the copy of a seeded generator counts as seeded too.
-
-    `reduce` is the original method. BackupSync reseeds only the generators that count as unseeded.
-    """
+    """Wrap `Random.__reduce__`, so that the copy of a seeded generator counts as seeded too."""
     if type(generator) is random.Random and not _is_unseeded(generator):
         return random.Random, (seed_of(generator),), generator.getstate()
     return reduce(generator)

@@ -57,10 +57,7 @@ earlier buckets together. It can then arrive while the forward pass uses those."
 
 
 def storage_of(tensor: Tensor) -> int | None:
-    """Return the address of a tensor's storage, which its views share.
-
-    It is 0 for a sparse tensor, and None for one that wraps another, as under `vmap`.
-    """
+    """Return the storage's address: 0 if sparse, and None for a wrapper, as under `vmap`."""
     try:
         return tensor.untyped_storage().data_ptr() if tensor.layout is torch.strided else 0
     except RuntimeError:
@@ -183,10 +180,7 @@ class FirstUseGuard(TorchFunctionMode):
 
 
 def _trace_no_call(*_: object) -> None:
-    """A trace function for `sys.settrace` that traces nothing.
-
-    It is needed because Python calls a frame's own `f_trace` only while the thread has a trace function.
-    """
+    """Python calls a frame's own `f_trace` only while the thread has a trace function."""
 
 
 def _may_take_fast_path(caller: FrameType) -> bool:
@@ -197,10 +191,7 @@ def _may_take_fast_path(caller: FrameType) -> bool:
 
 
 def in_buckets(slots: Sequence[Slot]) -> list[list[Slot]]:
-    """Group tensors into buckets of growing size, each of which is loaded at once during a forward pass.
-
-    `slots` must be in the order in which the forward pass uses them.
-    """
+    """Group `slots`, in the order of their use, into buckets of growing size."""
     buckets = list[list[Slot]]()
     total = sum(slot.size for slot in slots)
     before = 0
@@ -247,10 +238,7 @@ class Bucket:
             self._streams[device].wait_stream(torch.cuda.current_stream(device))
 
     def load(self, source: ChunkedArray[Bytes]) -> None:
-        """Copy the bucket's parameters from the received bytes in `source`.
-
-        On a GPU, the copies are only started, and `use` waits for them.
-        """
+        """Copy the parameters from `source`. On a GPU, the copies are only started, and `use` waits."""
         self._in_use = False
         regions = []
         for slot, parameter in self._parameters:
@@ -261,10 +249,7 @@ class Bucket:
         self._copy(source, regions)
 
     def load_early(self, source: ChunkedArray[Bytes], has_arrived: Callable[[int, int], bool]) -> None:
-        """Copy those parts of the large parameters whose byte range has arrived, which `load` then skips.
-
-        A large embedding is thus copied while the rest of it arrives, instead of afterwards.
-        """
+        """Copy the parts of large parameters that have arrived, which `load` then skips."""
         for slot, parameter in self._parameters:
             if slot.size < PART_BYTES or not parameter.is_contiguous():
                 continue
@@ -294,10 +279,7 @@ class Bucket:
             self._copies.append(stream.record_event())
 
     def use(self) -> None:
-        """Wait until the bucket's parameters are copied to their GPU, and start watching them for writes.
-
-        It blocks the host, because the program may use any CUDA stream.
-        """
+        """Wait for the copies, and watch for writes. The host waits, as the program may use any stream."""
         if not self._in_use:
             while self._copies:
                 self._copies.pop().synchronize()
@@ -309,10 +291,7 @@ class Bucket:
         self._detector.snapshot()
 
     def was_written(self) -> bool:
-        """Whether the user's program has modified one of the bucket's parameters since they were loaded.
-
-        Writes are watched from the call of `use` or `watch_writes` on.
-        """
+        """Whether the program has modified a parameter since `use` or `watch_writes`."""
         return bool(self._detector.written())
 
 

@@ -27,11 +27,7 @@ class KeptState:
         self._before_ticket: list[tuple[nn.Parameter, str, Any, torch.device | None]] = []
 
     def begin_repeatable(self, ticket: int) -> None:
-        """Back up the optimizer's state in host memory, before the local steps on mini-batch `ticket`.
-
-        If the previous call had the same `ticket`, those steps are being repeated, as after a float16
-        overflow, and it restores that backup instead.
-        """
+        """Back up the state in host memory, or restore it if `ticket` is repeated, as after an overflow."""
         if ticket == self._ticket:
             self.current.clear()
             for parameter, name, value, device in self._before_ticket:
@@ -50,10 +46,7 @@ def _copied_to(value: Any, device: torch.device | None) -> Any:
 
 
 class InnerOptimizer:
-    """The optimizer for the steps that a worker takes on its own between two updates (local steps).
-
-    It also tracks how far they move the parameters.
-    """
+    """The optimizer of a worker's local steps, which also tracks how far they move the parameters."""
 
     def __init__(self, flat: FlatModel, training: TrainingSpec, state: InnerState) -> None:
         """Prepare the local steps between two updates of the job. The optimizer `state` changes in place."""
@@ -70,10 +63,7 @@ class InnerOptimizer:
 
     @torch.no_grad()
     def step(self, rates: Sequence[Mapping[str, Any]]) -> bool:
-        """Clip the gradients, step, and clear them; return False, without a step, if they are not finite.
-
-        `rates` has this step's settings, such as the learning rate, for each parameter group.
-        """
+        """Clip, step and clear the gradients. Return False, without a step, if they are not finite."""
         optimizer = self._track_parameters()
         raw_gradients = {p: p.grad for p in self._masters if p.grad is not None and p.numel()}
         if any(gradient.layout != torch.strided for gradient in raw_gradients.values()):
@@ -117,10 +107,7 @@ class InnerOptimizer:
 
     @torch.no_grad()
     def _track_parameters(self) -> torch.optim.Optimizer:
-        """Return the optimizer, after saving the starting value of each newly trainable parameter.
-
-        The optimizer is built again if the program has unfrozen a parameter between local steps.
-        """
+        """Save each newly trainable parameter's starting value, and rebuild the optimizer if there is one."""
         parameters = self._flat.trainable[::-1]
         if self._optimizer is None or len(parameters) > len(self._masters):
             for parameter in parameters:
@@ -137,10 +124,7 @@ class InnerOptimizer:
         return self._optimizer
 
     def _master(self, parameter: nn.Parameter) -> Tensor:
-        """Return the tensor that the optimizer updates for `parameter`, with any writes of the program.
-
-        It is a float32 copy for a half-precision parameter, and otherwise the parameter itself.
-        """
+        """Return the parameter, or for half precision its float32 copy, with any writes of the program."""
         master = self._masters[parameter]
         if master is not parameter:
             master.copy_(torch.where(master.to(parameter.dtype) == parameter, master, parameter))
@@ -159,10 +143,7 @@ class InnerOptimizer:
 
 
 def _like(gradient: Tensor, master: Tensor) -> Tensor:
-    """Return the gradient with the dtype and strides of `master`, the tensor that the optimizer updates.
-
-    The result shares its storage with no other tensor. A fused optimizer step needs all of that.
-    """
+    """A fused step needs a gradient with the dtype and strides of `master`, and its own storage."""
     if gradient.dtype is master.dtype and gradient.stride() == master.stride() and owns_storage(gradient):
         return gradient
     return torch.empty_like(master).copy_(gradient)

@@ -48,10 +48,7 @@ def have_digests(tensors: Mapping[str, Tensor], stored: Mapping[str, str]) -> bo
 
 
 def _digests_of(tensors: Mapping[str, Tensor], ordered: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return both kinds of digest of the frozen `tensors`, whose `ordered_digests` are `ordered`.
-
-    Model files and checkpoints store them, so their formulas must not change.
-    """
+    """Return both kinds of digest. Model files and checkpoints store them, so they must not change."""
     checksums = {
         LOCAL_PARAMETERS: repr(
             sorted((unwrapped_key(name), digest.hex()) for name, digest in ordered.items())
@@ -62,10 +59,7 @@ def _digests_of(tensors: Mapping[str, Tensor], ordered: Mapping[str, bytes]) -> 
 
 
 class LocalParameters:
-    """Checks that the frozen parameters that each process loads itself stay frozen and unchanged.
-
-    It keeps checksums of them, and no copies.
-    """
+    """Checks by checksums that the parameters that each process loads itself stay frozen and unchanged."""
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         self._tensors = dict(tensors)
@@ -77,10 +71,7 @@ class LocalParameters:
         return _digests_of(self._tensors, self._checksums)
 
     def check(self, *, thorough: bool) -> None:
-        """Raise ProgramError if the program has unfrozen or written any of these frozen parameters.
-
-        Unless `thorough`, only a sample of the values is compared.
-        """
+        """Raise ProgramError if one was unfrozen or written. Unless `thorough`, compare only a sample."""
         for name, tensor in self._tensors.items():
             if tensor.requires_grad:
                 raise ProgramError(f"parameter {name!r}: was unfrozen during training, but {_REMEDY}")

@@ -58,10 +58,7 @@ class LossScaler:
             self._before_overflows = self._first
 
     def backward_once(self, loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward) -> None:
-        """Accumulate the gradients of `loss` in `parameters`, with one `backward` at the current loss scale.
-
-        Raises Overflow if they are not finite, but may be with a smaller loss scale.
-        """
+        """Run `backward` once at the current scale. Raises Overflow if a smaller scale may help."""
         if backward_scaled(loss, parameters, backward, [SCALES[self._first]]) is not None:
             self._successes += 1
         elif self._is_lost or self._first == len(SCALES) - 1 or not loss.isfinite():
@@ -81,10 +78,7 @@ class LossScaler:
             self._successes = 0
 
     def backward(self, loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward) -> None:
-        """Accumulate the gradients of `loss`, repeating `backward` with smaller loss scales on overflow.
-
-        If no scale keeps them finite, `parameters` are left with non-finite gradients.
-        """
+        """Repeat `backward` with smaller scales on overflow. If none helps, the gradients stay non-finite."""
         self._try_larger_scale()
         scale = backward_scaled(loss, parameters, backward, SCALES[self._first :])
         if scale == SCALES[self._first]:
@@ -95,10 +89,7 @@ class LossScaler:
 
 
 def allow_repeated_backward() -> None:
-    """Let backward run more than once on a graph of the models that torch.compile compiles from now on.
-
-    They would otherwise overwrite their saved tensors during backward.
-    """
+    """Keep models that are compiled from now on from overwriting their saved tensors during backward."""
     import torch._functorch.config  # noqa: PLC0415 -- most jobs do not need it
 
     torch._functorch.config.donated_buffer = False
@@ -107,10 +98,7 @@ def allow_repeated_backward() -> None:
 def backward_scaled(
     loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward, scales: Sequence[float] = SCALES
 ) -> float | None:
-    """Accumulate the gradients of `loss` with the first of the loss `scales` that keeps them finite.
-
-    Returns that scale, or None if there is none. The gradients are unscaled afterwards.
-    """
+    """Accumulate unscaled gradients with the first scale that keeps them finite, and return it."""
     if len(scales) > 1:
         allow_repeated_backward()
     before = [parameter.grad for parameter in parameters]
@@ -139,10 +127,7 @@ def _all_finite(gradients: Sequence[Tensor]) -> bool:
 
 
 def free_graph(loss: Tensor) -> None:
-    """Free the activations of a retained graph, as backward otherwise does.
-
-    The program may hold the loss or the model's output until its next forward pass has finished.
-    """
+    """Free a retained graph's activations, since the program may hold the loss through its next forward."""
     waiting: list[Any] = [loss.grad_fn]
     seen: set[Any] = {None}
     while waiting:

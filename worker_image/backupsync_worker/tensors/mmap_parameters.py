@@ -30,10 +30,7 @@ so is not a private copy."""
 
 
 class _Mapped(NamedTuple):
-    """A parameter that was moved into the address range at which the aggregator's parameters are mapped.
-
-    Its address, shape and dtype at that time show whether the program has replaced it since.
-    """
+    """A moved parameter. Its address, shape and dtype show whether the program has replaced it since."""
 
     slot: Slot
     module: nn.Module
@@ -45,10 +42,7 @@ class _Mapped(NamedTuple):
 
 
 class MappedParameters:
-    """Moves a model's parameters into one address range, at which shared memory can then be mapped.
-
-    Mapping the aggregator's `size` bytes of parameters there loads them without a copy.
-    """
+    """Moves a model's parameters into one address range, so that mapping memory there loads them."""
 
     def __init__(self, size: int, tensors: Iterable[tuple[Slot, TensorRef]]) -> None:
         self._range = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -77,10 +71,7 @@ class MappedParameters:
         trim_memory()
 
     def map(self, section: ReadOnlyMapping) -> None:
-        """Load the parameters by mapping `section`, the aggregator's shared memory, at their addresses.
-
-        Raises OSError if that fails.
-        """
+        """Load the parameters by mapping `section` at their addresses, or raise OSError."""
         if section is not self._section or self._poll_for_writes():
             self._section = None
             section.map_at(self._begin)
@@ -94,10 +85,7 @@ class MappedParameters:
         self._parameters_moved = []
 
     def _poll_for_writes(self) -> bool:
-        """Return whether the program may have written to the memory-mapped parameters since the last check.
-
-        A write creates a private page, which shows in the kernel's page map (proc_pid_pagemap(5)).
-        """
+        """A write creates a private page, which shows in the kernel's page map (proc_pid_pagemap(5))."""
         faults = _page_faults()
         if faults == self._faults:  # a first write causes a page fault; reading the page map takes 2 ms
             return False
@@ -114,9 +102,7 @@ class MappedParameters:
         return bool((in_use & private).any())
 
     def unmapped_slots(self) -> list[Slot]:
-        """Return the tensors that must be loaded by copying, because they lie outside the mapped memory.
-
-        They could not be moved into the mapped address range, or the program has replaced them.
+        """Return the tensors that could not be moved or were replaced, and so must be loaded by copying.
 
         This runs in every iteration, so it avoids a Python call per tensor.
         """

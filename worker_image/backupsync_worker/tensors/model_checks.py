@@ -37,9 +37,9 @@ class UnregisteredParameterCheck:
     def check(self, loss: Tensor, parameters: Iterable[Tensor], notice: Notice) -> None:
         """Raise ProgramError if `loss` depends on a Parameter or a recurring scalar outside the model.
 
-        `parameters` are the model's own. Call this in every mini-batch; after the first ones, only some are
-        checked. A larger tensor that recurs between mini-batches only causes one warning through `notice`,
-        because it may be a fixed input with respect to which the program takes derivatives.
+        Call this in every mini-batch; after the first ones, only some are checked. A larger tensor that
+        recurs between mini-batches only causes one warning through `notice`, because it may be a fixed input
+        with respect to which the program takes derivatives.
         """
         self._batches += 1
         if self._batches > _CHECK_EVERY and self._batches % _CHECK_EVERY:
@@ -186,10 +186,7 @@ class EvalModeCheck:
 
 
 def _parts_in_eval_mode(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
-    """Yield the outermost submodules that are in evaluation mode and consist of several layers.
-
-    Each comes with its dotted name, which starts with `prefix`.
-    """
+    """Yield the outermost submodules in eval mode that have several layers, with their dotted names."""
     for name, child in module.named_children():
         if child.training:
             yield from _parts_in_eval_mode(child, f"{prefix}{name}.")

@@ -34,10 +34,7 @@ class TensorRef:
     removes its own prefix from those."""
 
     def tensors(self) -> list[Tensor]:
-        """Return this parameter or buffer as the model's modules now hold it, in a list.
-
-        The list has several tensors if a buffer was tied between modules, and has since been reassigned.
-        """
+        """Return the tensor as its modules now hold it, or several if a tied buffer was reassigned."""
         tensors = [getattr(module, name) for module, name in self.owners]
         return tensors if len(tensors) == 1 else list({id(tensor): tensor for tensor in tensors}.values())
 
@@ -49,10 +46,7 @@ class TensorRef:
         return TensorEntry(name, dtype, shape, self.role, tuple(aliases))  # type: ignore[arg-type]
 
     def look_up(self, model: nn.Module) -> None:
-        """Find this parameter or buffer in `model` again, after the user's program has replaced a module.
-
-        Raises ProgramError if it is gone.
-        """
+        """Find the tensor again after a module was replaced. Raises ProgramError if it is gone."""
         try:
             parts = [path.rpartition(".") for path in self.paths]
             self.owners = [(model.get_submodule(parent), name) for parent, _, name in parts]
@@ -72,10 +66,7 @@ class ModelLayout:
     """
 
     def __init__(self, model: nn.Module, local: Collection[str] = ()) -> None:
-        """Find the model's parameters and buffers, and describe them in `schema` for the aggregator.
-
-        The parameters named in `local` are left out, because each process loads them itself.
-        """
+        """Describe the model's tensors in `schema`, except `local`, which each process loads itself."""
         self.model = model
         refuse_modules(model)
         self.places = {place.names[0]: place for place in tensor_refs(model)}
@@ -88,10 +79,7 @@ class ModelLayout:
         self._arrange(Schema(tuple(place.entry() for place in self.places.values())))
 
     def adopt(self, schema: Schema) -> None:
-        """Switch this worker's model to `schema`, the job's new description of its tensors.
-
-        In it, a tensor may have been unfrozen, reshaped, or marked as one that the forward pass writes.
-        """
+        """Switch to the job's new `schema`, in which a tensor may be unfrozen, reshaped or written."""
         for entry in schema.entries:
             place = self.places[entry.name]
             if place.role in ("frozen", "written") and entry.role in TRAINED:
@@ -109,10 +97,7 @@ class ModelLayout:
         aggregator, by name. The program's changes are measured against them."""
 
     def _snapshot(self, existing: dict[str, Tensor], outdated: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return copies of the buffers and the parameters that forward writes, by name.
-
-        `existing` copies are returned as they are, and `outdated` ones are overwritten.
-        """
+        """Copy the buffer section's tensors, keeping `existing` copies and overwriting `outdated` ones."""
         slots = [slot for slot in self.schema.buffer_section if slot.entry.name not in existing]
         return existing | copy_all({slot.entry.name: self.tensors(slot)[0] for slot in slots}, outdated)
 
@@ -123,10 +108,7 @@ class ModelLayout:
         return parameter
 
     def tensors(self, slot: Slot) -> list[Tensor]:
-        """Return the model's current tensor for `slot` in a list, or several if tied ones were reassigned.
-
-        Raises ProgramError if a parameter no longer matches `slot`, its entry in the layout.
-        """
+        """Return the current tensors of `slot`. Raises ProgramError if a parameter no longer matches it."""
         place = self.places[slot.entry.name]
         tensors = place.tensors()
         if place.role == "buffer":
@@ -146,10 +128,7 @@ class ModelLayout:
 
 
 def tensor_refs(model: nn.Module) -> list[TensorRef]:
-    """Return the distinct parameters, then the persistent buffers, in module order.
-
-    Their names are the `state_dict()` keys, which a wrapper may have shortened.
-    """
+    """Return the distinct parameters, then the persistent buffers, under their `state_dict()` keys."""
     keys = _Keys(model.state_dict(keep_vars=True))
     owners = _owners_of(model)
     refs: dict[tuple[object, ...], TensorRef] = {}

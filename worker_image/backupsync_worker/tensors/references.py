@@ -113,10 +113,9 @@ def members_of(value: Any) -> _Members:
 
 
 def _variables(namespace: Mapping[str, Any], *, of_library: bool) -> _Members:
-    """Yield the variables of a module or class that may lead to a random generator.
-
-    Of a library, only NumPy's and torch's generators are yielded. Its `random.Random` is left out, because it
-    may be used to name files.
+    """Yield the variables of a module or class that may lead to a random generator. Of a library, only
+    NumPy's and torch's generators are yielded. Its `random.Random` is left out, because it may be used to
+    name files.
     """
     for name, value in list(namespace.items()):
         if issubclass(type(value), _ARRAY_GENERATORS) or not (of_library or name in _IMPORT_MACHINERY):

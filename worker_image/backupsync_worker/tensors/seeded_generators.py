@@ -131,10 +131,7 @@ class SeededGenerators:
 
     @contextmanager
     def moved_if_used(self, digest: bytes, use: Use) -> Iterator[None]:
-        """For a block that reads examples, move the generators from which earlier reads have drawn.
-
-        Any other that the block draws from is added to `use`, and gets its state back too.
-        """
+        """Move the generators that earlier reads drew from. Add any other to `use`, and restore it too."""
         entries = self._current()
         self._move(digest, [entry for entry in entries if entry in use.drawn])
         watched = {entry: entry.digest() for entry in entries if entry not in use.drawn}
@@ -178,10 +175,7 @@ class SeededGenerators:
         self._moved = [(generator, save_generator(generator)) for generator in generators]
 
     def _current(self) -> list[_Entry]:
-        """Return the entries, after following each attribute to which the program has given a new generator.
-
-        A dataset's `set_epoch` may do that. A generator whose holder no longer exists is forgotten.
-        """
+        """Follow attributes that got a new generator, as in `set_epoch`, and forget those of dead holders."""
         entries = []
         for entry in self._entries:
             holder = entry.holder and entry.holder()

@@ -39,11 +39,7 @@ def stream_seed(seed: int, *stream: Stream) -> int:
 
 
 def seed_everything(seed: int, *stream: Stream) -> None:
-    """Seed Python's `random`, NumPy's global state and torch (CPU and every CUDA device).
-
-    The seed is derived from the job's `seed` and the labels in `stream`, such as ("compute", ticket).
-    Generators that the program has created without a seed are seeded too.
-    """
+    """Seed the global generators and the program's unseeded ones from `seed` and the labels `stream`."""
     digest = _digest(seed, stream)
     _seed_python(digest)
     if _cuda_available():
@@ -112,10 +108,7 @@ def seeded_collate(
 
 
 def seed_kept_generators(seed: int, *stream: Stream) -> None:
-    """Seed the generators that the program has created without a seed, but not the global ones.
-
-    The seed is derived from the job's `seed` and the labels in `stream`, such as ("compute", ticket).
-    """
+    """Like `seed_everything`, but without the global generators."""
     KEPT_GENERATORS.seed_existing(_digest(seed, stream))
 
 

@@ -30,9 +30,8 @@ def load_starting_weights(
 ) -> None:
     """Load the job's initial weights into `model`, and warn if the program has already copied the model.
 
-    `field` is the manifest's field that names the weights, for messages, and `notice` reports the warning.
-    With `may_lack_frozen`, frozen parameters that the weights lack keep their values. Raises ProgramError
-    if the weights do not fit, or were trained with other frozen parameters.
+    With `may_lack_frozen`, frozen parameters that the weights lack keep their values. Raises ProgramError if
+    the weights do not fit, or were trained with other frozen parameters.
     """
     copies = _copies_of(model)
     header = fetched.header
@@ -70,10 +69,7 @@ def _lacking_frozen(model: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str
 
 
 def _copies_of(model: nn.Module) -> list[tuple[Tensor, Tensor]]:
-    """Find copies of the model in this process, by looking for parameters that equal its last weight matrix.
-
-    Returns a pair of that matrix and its copy for each such parameter outside `model`.
-    """
+    """Find copies of the model by its last weight matrix, and pair that with each equal parameter."""
     parameters = list(model.parameters())
     probe = next(filter(_is_random_matrix, reversed(parameters)), None)
     if probe is None:
@@ -91,10 +87,7 @@ def _copies_of(model: nn.Module) -> list[tuple[Tensor, Tensor]]:
 
 
 def _is_random_matrix(weight: Tensor) -> bool:
-    """Whether `weight` is a dense float Parameter with two or more dimensions and differing values.
-
-    A tensor that equals such a weight is taken to be its copy.
-    """
+    """Whether an equal tensor can be taken for a copy of `weight`."""
     if type(weight) is not nn.Parameter or weight.dim() <= 1 or weight.numel() <= 1:
         return False
     return weight.layout == torch.strided and weight.is_floating_point() and bool(weight.min() < weight.max())
@@ -108,11 +101,10 @@ def load_saved_weights(
     *,
     may_lack_frozen: bool,
 ) -> None:
-    """Load the tensors of a weights file, `saved`, into `model`.
+    """Load `saved` into `model`, or raise a ProgramError that names the file `source`.
 
     `module_versions` is the `_metadata` of the saved `state_dict`, as JSON; None for a checkpoint. With
-    `may_lack_frozen`, frozen parameters that the file lacks keep their values. If the tensors do not fit,
-    this raises ProgramError, which names the file as `source`.
+    `may_lack_frozen`, frozen parameters that the file lacks keep their values.
     """
     model_state = model.state_dict(keep_vars=True)
     translator = KeyTranslator(model_state)
@@ -138,10 +130,7 @@ def load_saved_weights(
 
 
 def warn_of_missing_weights(field: str, notice: Notice) -> None:
-    """Warn that the model gets the job's starting weights only at the training loop's first step.
-
-    `field` is the manifest's field that names those weights, and `notice` reports the warning.
-    """
+    """Warn that the model gets the job's starting weights only at the training loop's first step."""
     notice(
         reasons.STARTING_WEIGHTS_MISSING,
         f"attach() could not load the starting weights from {field}, because the aggregator has no copy of "
@@ -152,10 +141,7 @@ def warn_of_missing_weights(field: str, notice: Notice) -> None:
 
 
 def warn_of_compiled_keys(model: nn.Module, notice: Notice) -> None:
-    """Warn if torch.compile has changed the `state_dict` keys with which the job will save `model`.
-
-    The uncompiled model does not accept such keys. `notice` reports the warning.
-    """
+    """Warn if torch.compile has changed the `state_dict` keys, which the uncompiled model rejects."""
     key = next((key for key in model.state_dict(keep_vars=True) if COMPILED in key.split(".")), None)
     if key is not None:
         notice(
@@ -183,10 +169,7 @@ def _tied_keys(state: Mapping[str, Any]) -> list[list[str]]:
 
 
 def _copy_by_name(model: nn.Module, tensors: Mapping[str, Tensor]) -> bool:
-    """Copy `tensors` into the model if their names and shapes match exactly; return whether they did.
-
-    This handles checkpoints, and models whose `load_state_dict` rejects their own `state_dict` keys.
-    """
+    """Copy if names and shapes match exactly, also into a model that rejects its own `state_dict`."""
     try:
         places = tensor_refs(model)
     except ProgramError:

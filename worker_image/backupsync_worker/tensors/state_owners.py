@@ -76,10 +76,7 @@ class Owner:
         return len(now) == len(self._before) and all(map(is_, now.values(), self._before.values()))
 
     def changed_numbers(self) -> dict[str, Any]:
-        """Return the previous values of the numbers that the mini-batch has changed, and that may be shared.
-
-        If it has replaced another object, the owner becomes local, and there are none.
-        """
+        """Return the old values of changed numbers that may be shared; none if the owner becomes local."""
         now = self.attributes
         numbers = {}
         replaced = []
@@ -100,10 +97,7 @@ class Owner:
         return {name: old for name, old in numbers.items() if self._may_share(name)}
 
     def check_members(self, replaced: Collection[str] = (), numbers: Collection[str] = ()) -> None:
-        """Become local if a buffer or submodule was replaced, or if any attributes were `replaced`.
-
-        `numbers` names those that have changed meanwhile, for the log.
-        """
+        """Become local if a buffer, submodule or attribute was replaced. `numbers` are for the log."""
         members = [name for name, new in self._current_members().items() if self._is_new(name, new)]
         if self.is_local or not (replaced or members):
             return
@@ -156,10 +150,7 @@ class Owner:
         return {**self.buffers(), **self.attributes.get("_modules", {})}
 
     def _contents(self) -> dict[str, object]:
-        """Return the version of each plain tensor, and the ids of the arrays in each container.
-
-        Of a list, which may be a whole dataset, only the last item is looked at.
-        """
+        """Return the tensors' versions and the containers' array ids; of a list, only its last item's."""
         contents: dict[str, object] = {}
         for name, value in self.attributes.items():
             items: Iterable[Any] = ()
@@ -201,10 +192,7 @@ def _is_names(value: Any) -> bool:
 
 
 def find_owners(model: nn.Module, program: Any, synchronized: Collection[tuple[int, str]]) -> list[Owner]:
-    """Return the model's modules, the program, and the modules that only the program holds.
-
-    A scripted module is left out, because its attributes live in C++.
-    """
+    """Return the program and all modules, except scripted ones, whose attributes live in C++."""
     found: dict[int, tuple[str, Any]] = {}
     for path, value in _objects(model, program):
         if not isinstance(value, torch.jit.ScriptModule):

@@ -33,10 +33,7 @@ def fill(target: Bytes, source: ChunkedArray[Bytes], begin: int) -> None:
 
 @torch.no_grad()
 def copy_all(tensors: Mapping[str, Tensor], outdated: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return a copy of each tensor, in the memory of its `outdated` copy if that still fits.
-
-    A GPU then needs a few kernels for each dtype, instead of one for each tensor.
-    """
+    """Copy the tensors with a few kernels per dtype, into their `outdated` copies where those fit."""
     copies = {}
     names_by_kind = defaultdict[object, list[str]](list)
     for name, tensor in tensors.items():
@@ -83,10 +80,7 @@ def fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, int]:
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
-    """Return a checksum of the tensor's bits, on its device: their sum as 64-bit words.
-
-    To sum a narrower type, torch would first cast the whole tensor.
-    """
+    """Sum the tensor's bits as 64-bit words on its device. For a narrower type, torch would cast it all."""
     if not tensor.numel():
         return tensor.new_zeros((), dtype=torch.int64)
     data = _aligned_bytes(tensor)

@@ -42,26 +42,17 @@ class Region(NamedTuple):
         return self.offset + self.tensor.numel() * self.dtype.itemsize
 
     def view(self, flat: Tensor, start: int = 0) -> Tensor:
-        """Return the bytes of `flat` that belong to this region's tensor, viewed with its shape and dtype.
-
-        `flat` may be a slice of the whole flat array that begins at the byte offset `start`.
-        """
+        """View this region's bytes in `flat`, which begins at byte `start` of the whole array."""
         return flat[self.offset - start : self.end - start].view(self.dtype).view(self.tensor.shape)
 
 
 def small_buffer_bytes(total: int) -> int:
-    """Return a staging buffer size that adds little to the GPU memory of `total` bytes of tensors.
-
-    It is 1/32 of `total`, but at least 64 KiB and at most `BUFFER_BYTES`.
-    """
+    """Return a staging buffer size that adds little to the GPU memory of `total` bytes of tensors."""
     return max(_SMALLEST_BUFFER, min(BUFFER_BYTES, total // 32))
 
 
 def upload(source: ChunkedArray[Bytes], regions: Iterable[Region], buffer_bytes: int = BUFFER_BYTES) -> None:
-    """Copy values from `source`, a flat byte array on the host, into the tensors of `regions`.
-
-    On a GPU, the copies are queued on its current stream.
-    """
+    """Copy the host's flat `source` into the tensors. On a GPU, copies are queued on its current stream."""
     in_flight: deque[torch.cuda.Event] = deque()
     limit = _BUFFERS_IN_FLIGHT if buffer_bytes == BUFFER_BYTES else _SMALL_BUFFERS_IN_FLIGHT
     for group in _groups(regions, buffer_bytes):
@@ -84,10 +75,7 @@ def download(regions: Iterable[Region], flat: Tensor, buffer_bytes: int = BUFFER
 
 
 def _download_from_cpu(regions: Iterable[Region], flat: Tensor) -> None:
-    """Copy CPU tensors to their offsets in the byte array `flat`.
-
-    It copies by address where possible, because a view of `flat` costs more than copying a small tensor.
-    """
+    """Copy by address where possible, because a view of `flat` costs more than copying a small tensor."""
     address = flat.data_ptr()
     length = flat.nbytes
     for region in regions:
@@ -118,10 +106,7 @@ def _download_group(group: Sequence[Region], flat: Tensor) -> None:
 
 
 def _views(alike: Sequence[Region], buffer: Tensor, start: int) -> list[Tensor]:
-    """Return `Region.view` for regions of one kind, with one torch call for each instead of three.
-
-    `buffer` must begin its storage.
-    """
+    """Like `Region.view`, with one torch call each instead of three. `buffer` must begin its storage."""
     first = alike[0]
     if not first.tensor.is_contiguous():
         return [region.view(buffer, start) for region in alike]
@@ -134,10 +119,7 @@ def _views(alike: Sequence[Region], buffer: Tensor, start: int) -> list[Tensor]:
 
 
 def _span(group: Sequence[Region]) -> tuple[int, int]:
-    """Return the byte range of the flat host array that holds the tensors of `group`, as (start, end).
-
-    One staging buffer covers this range. The start is aligned, so that any dtype can view the buffer.
-    """
+    """Return the group's byte range, with an aligned start, so that any dtype can view its buffer."""
     return group[0].offset // ALIGNMENT * ALIGNMENT, group[-1].end
 
 
@@ -150,10 +132,7 @@ def _by_kind(group: Sequence[Region]) -> Iterable[list[Region]]:
 
 
 def _groups(regions: Iterable[Region], limit: int) -> Iterator[list[Region]]:
-    """Yield lists of consecutive tensors that are on one device and fit one buffer of `limit` bytes.
-
-    A larger tensor is cut into pieces first.
-    """
+    """Yield runs of tensors, or of their pieces, that are on one device and fit into `limit` bytes."""
     group: list[Region] = []
     for piece in (piece for region in regions for piece in _pieces(region, limit)):
         if group and not (
@@ -169,11 +148,7 @@ def _groups(regions: Iterable[Region], limit: int) -> Iterator[list[Region]]:
 
 
 def _pieces(region: Region, limit: int) -> Iterator[Region]:
-    """Yield a tensor's `region`, cut into pieces if it exceeds `limit` bytes.
-
-    A non-contiguous tensor is cut only along its first dimension, so one row may still exceed the limit. An
-    empty tensor yields nothing.
-    """
+    """Cut a region into pieces of `limit` bytes. A non-contiguous tensor's rows stay whole."""
     tensor = region.tensor.detach()
     size = region.end - region.offset
     if size <= limit:

@@ -57,10 +57,10 @@ class WriteDetector:
         self._before = {device: _read(views) for device, views in self._views.items()}
 
     def written(self, current: Sequence[Tensor] | None = None) -> list[str]:
-        """Return the names of the tensors that were written since the snapshot.
+        """Name the tensors whose sampled bytes, address or version have changed since the snapshot.
 
-        A write shows in the sampled bytes, the address or torch's version counter. `current` has the tensors
-        that now go by the same names, in the same order; one that is another object counts as written.
+        `current` has the tensors that now go by the same names, in the same order; one that is another object
+        counts as written.
         """
         now = self._tensors if current is None else current
         changed = self.changed()
@@ -75,11 +75,7 @@ class WriteDetector:
         ]
 
     def changed(self) -> list[str]:
-        """Return the names of the tensors whose sampled bytes or address differ from the snapshot.
-
-        If any address has changed, as after `p.data = ...`, no bytes are compared, and only the tensors with
-        a new address are named.
-        """
+        """Name the tensors with a new address or, if there are none, those whose sampled bytes differ."""
         addresses = list(map(_ADDRESS, self._tensors))
         if addresses != self._addresses:  # the old memory may be gone, so do not read it
             moved = zip(self._names, addresses, self._addresses, strict=True)
@@ -94,10 +90,7 @@ class WriteDetector:
         return list(names)
 
     def values_changed(self) -> list[str]:
-        """Return the names of the tensors whose sampled bytes differ from the snapshot.
-
-        Unlike `changed`, it leaves out those that have only moved in memory, such as a restored copy.
-        """
+        """Name the tensors whose sampled bytes differ, leaving out those that have only moved in memory."""
         changed = self.changed()
         if not changed:
             return []
@@ -137,10 +130,7 @@ def _versions(tensors: Sequence[Tensor]) -> list[int]:
 
 
 def _dense_bytes(tensor: Tensor) -> int:
-    """Return how many consecutive bytes from a tensor's address on are sure to belong to it.
-
-    That is its whole size, or one element if its strides leave gaps or overlap.
-    """
+    """Return the tensor's size in bytes, or one element's if its strides leave gaps or overlap."""
     last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
     return tensor.nbytes if last + 1 == tensor.numel() else min(tensor.itemsize, tensor.nbytes)
 
@@ -161,11 +151,8 @@ def _sample_ranges(size: int, sample_bytes: int, count: int) -> Iterator[tuple[i
 
 
 def _view(tensor: Tensor, begin: int, end: int) -> memoryview | Tensor:
-    """Return a view of a tensor's bytes from `begin` to `end` (exclusive); on a GPU, as a uint8 tensor.
-
-    On the CPU this uses ctypes: torch reads six times slower, and a NumPy view would prevent resizing.
-    """
     if _on_cpu(tensor):
+        # torch reads six times slower, and a NumPy view would prevent resizing.
         return memoryview((ctypes.c_char * (end - begin)).from_address(tensor.data_ptr() + begin)).cast("B")
     dense = tensor.detach().as_strided((-(-end // tensor.itemsize),), (1,))
     return dense.view(torch.uint8)[begin:end]
@@ -231,10 +218,7 @@ class WatchedParameters:
         return number.bit_count() == 1
 
     def watch(self, section: Section, tensors: Sequence[tuple[Slot, Tensor]]) -> None:
-        """Set which tensors are watched for writes in one group: the "frozen" or the trained ("moving").
-
-        Each comes with its `Slot`, which has its name and its place in the bytes from the aggregator.
-        """
+        """Set which tensors of a section are watched for writes."""
         named = {slot.entry.name: tensor for slot, tensor in tensors}
         self.detectors[section] = WriteDetector(named)
         self._tensors[section] = tensors
@@ -244,22 +228,14 @@ class WatchedParameters:
             self._unchecked.add(section)
 
     def load(self, section: Section, source: ChunkedArray[Bytes]) -> None:
-        """Record that the "frozen" or the trained ("moving") parameters were just loaded from `source`.
-
-        Writes are found by comparing with `source`, so it must stay unchanged until `settle` ends the
-        mini-batch.
-        """
+        """Record a load from `source`, which must stay unchanged until `settle`, for comparison."""
         self._loaded[section] = _Loaded(self._tensors[section], source)
         self._unchecked.discard(section)
         self.detectors[section].snapshot()
         self._fingerprints[section] = self._checksums(section) if section == "frozen" or self.thorough else {}
 
     def complete_load(self, *, written: bool) -> None:
-        """Restart watching the trained parameters for writes, once all have arrived from the aggregator.
-
-        This is for a forward pass that began while they were still arriving. If it may have `written` any
-        meanwhile, they are compared in full after the mini-batch.
-        """
+        """Restart watching after a late load. If any may have been `written`, compare them in full later."""
         self.detectors["moving"].snapshot()
         self._fingerprints["moving"] = {}
         if written:
@@ -274,10 +250,7 @@ class WatchedParameters:
         return fingerprints(on_gpus)
 
     def find_written(self, sections: Iterable[Section]) -> dict[str, Tensor]:
-        """Return the parameters of these groups that the program is found to have written so far.
-
-        Each name maps to the value before the write, as it was received from the aggregator, on the CPU.
-        """
+        """Return the received value, on the CPU, of each parameter that is found written so far."""
         written: dict[str, Tensor] = {}
         for section in filter(self._loaded.__contains__, sections):
             if self.thorough or section in self._unchecked or self.detectors[section].written():
@@ -292,10 +265,7 @@ class WatchedParameters:
         return written
 
     def compare(self, section: Section) -> dict[str, Tensor]:
-        """Compare the "frozen" or the trained ("moving") parameters in full with the aggregator's values.
-
-        Returns, by name, the value that was last loaded from the aggregator for each one that differs.
-        """
+        """Compare a section in full, and return the received value of each parameter that differs."""
         if section not in self._loaded:
             return {}
         tensors, source = self._loaded[section]
@@ -339,10 +309,7 @@ class PostPushWrites:
         self._detector = None
 
     def snapshot(self, layout: ModelLayout, *, thorough: bool) -> None:
-        """Record the model's state after a gradient was sent, so that `check` can find later writes.
-
-        If `thorough`, it covers every value, and otherwise it may take only samples.
-        """
+        """Record the model after a push, for `check`. Unless `thorough`, it may take only samples."""
         self._fingerprints = _trainable_fingerprints(layout) if thorough else {}
         if self._detector is None:
             slots = without_program_state(layout.schema.buffer_slots)
@@ -356,10 +323,7 @@ class PostPushWrites:
         self._pending = True
 
     def check(self, layout: ModelLayout) -> None:
-        """Save the buffers and frozen parameters that were written since `snapshot`, for `restore`.
-
-        Raises ProgramError if a trainable parameter was written.
-        """
+        """Save the writes since `snapshot`, or raise ProgramError for one to a trainable parameter."""
         if not self._pending:  # the mini-batch was abandoned
             return
         written = self._watched.detectors["moving"].values_changed() or self._changed_fingerprints(layout)
@@ -378,10 +342,7 @@ class PostPushWrites:
         self._pending = False
 
     def restore(self, layout: ModelLayout) -> None:
-        """Reapply the writes to buffers and frozen parameters that followed the program's last gradient.
-
-        Call it after the aggregator's values were loaded into the model, whose tensors `layout` lists.
-        """
+        """Reapply the saved writes, after the aggregator's values were loaded."""
         if not self._kept:
             return
         kept = self._kept
@@ -421,11 +382,8 @@ class PostPushWrites:
 
 
 def _trainable_fingerprints(layout: ModelLayout) -> dict[str, int]:
-    """Return a checksum of each trainable parameter, by name.
-
-    Those that a forward pass is known to write are left out, as it does so even in validation.
-    """
     rows = zip(layout.schema.gradient, layout.trainable, strict=True)
+    # Parameters that forward is known to write are left out, as it does so even in validation.
     return fingerprints({slot.entry.name: tensor for slot, tensor in rows if slot.entry.role == "trainable"})
 
 
