@@ -105,17 +105,14 @@ class MicroBatch:
 class Batches:
     """Reads mini-batches of `batch_size` examples, each split as evenly as possible into `micro_batches`.
 
-    A worker has one for its dataset, and calls it on the training thread. It asks for a mini-batch by its
-    ticket, which is its index. Loader processes and prefetching must never change what a ticket reads,
-    because any worker may be asked to compute it again.
+    A worker has one for its dataset, and calls it on the training thread. Loader processes and prefetching
+    must never change what a ticket reads, because any worker may be asked to compute it again.
 
     A stream is read `passes` times. If it is sharded, this worker's data shard is number `rank` of `total`.
     `reading` says whether the worker reads that "first" or "again" (as a replacement), or reads "all" of the
-    stream. `progress` is called while a stream is read up to a ticket.
-
-    `collate` defaults to torch's `default_collate`. `notice` receives each warning once. With loader
-    processes and a GPU in `pin_for`, a thread collates and pins prefetched mini-batches. Raises ProgramError
-    for an unsupported or empty dataset.
+    stream. `progress` is called while a stream is read up to a ticket. `collate` defaults to torch's
+    `default_collate`. `notice` receives each warning once. With loader processes and a GPU in `pin_for`, a
+    thread collates and pins prefetched mini-batches. Raises ProgramError for an unsupported or empty dataset.
     """
 
     def __init__(
@@ -142,10 +139,7 @@ class Batches:
         is_other_dataset: bool = False,
         lengths: Lengths | None = None,
     ) -> None:
-        """Set up the reading of `dataset` in mini-batches.
-
-        A ticket is the index of the data for one gradient. It covers `steps` mini-batches, one for each local
-        optimizer step, and this process gets `micro_batches` of each.
+        """A ticket covers `steps` mini-batches, and this process gets `micro_batches` of each.
 
         `balanced` is for a job with `minBatchSize`, whose tickets also encode an offset and a size. `send`
         tells the job about a stream, including its `state_dict`. `checks` look for mistakes such as repeated
@@ -257,10 +251,7 @@ class Batches:
 
     @property
     def batches_per_epoch(self) -> int | None:
-        """The mini-batches per epoch; None for a stream.
-
-        If a worker takes several local optimizer steps for each gradient, their mini-batches count as one.
-        """
+        """The mini-batches per epoch, with those of a gradient's local steps as one; None for a stream."""
         if self._length is None:
             return None
         return -(-self._used_examples(self._length) // self._batch_size)
@@ -277,10 +268,7 @@ class Batches:
 
     @property
     def mobility(self) -> Mobility | None:
-        """Whether this worker can take over other workers' data shards: "movable", or the reason why not.
-
-        None unless the data is a sharded stream.
-        """
+        """For a sharded stream, "movable" if this worker can take over data shards, or else why not."""
         return self.stream.mobility if isinstance(self.stream, ShardedStream) else None
 
     @property
@@ -332,17 +320,11 @@ class Batches:
         self._drop(list(self._pending))
 
     def greatest_length(self, ticket: int) -> float | None:
-        """Return the longest example's length in the mini-batch with index `ticket`.
-
-        Returns None without `groupByLength`.
-        """
+        """Return the length of the mini-batch's longest example, or None without `groupByLength`."""
         return None if self._lengths is None else float(self._lengths[self.indices(ticket)].max())
 
     def set_ranges(self, ranges: Mapping[int, ExampleRanges]) -> None:
-        """Make the tickets (mini-batch indices) in `ranges` read the given ranges of the shuffled order.
-
-        All other tickets read the examples that follow from their index.
-        """
+        """Make these tickets read the given ranges of the shuffled order, and all others their usual ones."""
         tickets = [key for key in self._pending if isinstance(key, int)]
         self._drop([ticket for ticket in tickets if ranges.get(ticket) != self._ranges.get(ticket)])
         self._ranges = ranges
@@ -392,11 +374,10 @@ class Batches:
     def get(
         self, ticket: int, next_tickets: Sequence[int] = (), first: int | None = None
     ) -> list[MicroBatch]:
-        """Return the micro-batches of the mini-batch with index `ticket`, on the device.
+        """Return a ticket's micro-batches on the device, and prefetch `next_tickets`.
 
-        Loader processes, if there are any, prefetch `next_tickets`. If one gradient covers several
-        mini-batches and this is a later one, `first` is the index of the first. Raises EndOfData at the end
-        of a stream, and whatever the dataset raises.
+        If one gradient covers several mini-batches and this is a later one, `first` is the index of the
+        first. Raises EndOfData at the end of a stream, and whatever the dataset raises.
         """
         key: _Key = ticket
         next_keys: Sequence[_Key] = next_tickets
@@ -437,9 +418,8 @@ class Batches:
     def _check_examples(self, ticket: int) -> bool:
         """Once, check that a map-style dataset gives the same few examples in two reads and in all processes.
 
-        Returns whether a loader process gets other values than the worker. `ticket` is the index of the
-        mini-batch that was just read. A replacement of the worker checks only examples of that one, so that
-        an example that crashes a worker cannot crash its replacements too.
+        Returns whether a loader process gets other values than the worker. A replacement of the worker checks
+        only examples of that one, so that an example that crashes a worker cannot crash its replacements too.
         """
         if self._checks is None or not self._checks_examples or not isinstance(self._read, MapReader):
             return False
@@ -480,11 +460,7 @@ class Batches:
         return answer
 
     def read_again_if_short(self) -> ShortBatch | None:
-        """Read the last `get`'s mini-batch again to diagnose an error, if it is an epoch's short last one.
-
-        Returns its examples and a function to collate them, for testing whether its size caused the error.
-        Returns None if it has the full size, was made smaller on purpose, or cannot be read.
-        """
+        """Read the last mini-batch again if it is an epoch's short one, to test its size as the cause."""
         number = _number_of(self._latest)
         is_reduced = self._balanced and BatchRange.of(number, self._batch_size).size < self._batch_size
         is_full = self._length is not None and len(self.indices(number)) % self._step_size == 0
@@ -509,11 +485,7 @@ class Batches:
         )
 
     def _read_for_collate(self, key: _Key) -> list[Any]:
-        """Return the uncollated examples of the mini-batch `key`, so that parts of it can be collated again.
-
-        If the dataset's `__getitems__` must get whole micro-batches, it returns the examples' indices
-        instead.
-        """
+        """Return the uncollated examples, or their indices if `__getitems__` must get whole micro-batches."""
         if not self._in_blocks:
             return self.indices(_number_of(key))
         return [example for task in self._tasks(key) for example in self._read_block(task)]
@@ -548,10 +520,7 @@ class Batches:
         return (has_worked or is_from_example) and self._has_usable_example(ticket)
 
     def _has_usable_example(self, ticket: int) -> bool:
-        """Whether any of a few random examples can be read, collated and moved to the device.
-
-        `ticket`, the index of the mini-batch that has failed, seeds their choice.
-        """
+        """Whether any of a few random examples can be read, collated and moved to the device."""
         for index in self._sample(ticket, _PROBES):
             with suppress(Exception), fork_rng():
                 examples = self._read_block(Task(ticket, 0, (index,))) if self._in_blocks else [index]
@@ -560,10 +529,7 @@ class Batches:
         return False
 
     def lost(self, tickets: Iterable[int]) -> None:
-        """Record which mini-batches' gradients were not applied, so that a sharded stream repeats them.
-
-        `tickets` are the indices of these mini-batches.
-        """
+        """Have a sharded stream repeat these mini-batches, whose gradients were not applied."""
         if isinstance(self.stream, ShardedStream):
             self.stream.lost(tickets)
 
@@ -583,9 +549,8 @@ class Batches:
     def _collated(self, key: _Key, next_keys: Sequence[_Key]) -> list[Collated] | None:
         """Read and collate the mini-batch `key`, and return its micro-batches.
 
-        Loader processes, if there are any, prefetch `next_keys`. The result is [] if a stream has ended. None
-        means that the call must be repeated: a stream has not been read up to the mini-batch yet, or the
-        loader processes could not pickle their result.
+        The result is [] if a stream has ended. None means that the call must be repeated: a stream has not
+        been read up to the mini-batch yet, or the loader processes could not pickle their result.
         """
         number = _number_of(key)
         if self.batches_per_epoch is not None:
@@ -657,10 +622,7 @@ class Batches:
         return tasks
 
     def _start_epoch(self, number: int) -> None:
-        """Pick up changes that the program made to its dataset since the last epoch, as DataLoader does.
-
-        `number` is the epoch about to be read. Nothing happens unless it is later than all before.
-        """
+        """At a new epoch, pick up the program's changes to its dataset, as DataLoader does."""
         if number <= self._epoch:
             return
         self._epoch = number
@@ -693,10 +655,7 @@ class Batches:
             self._notice(reason, fact, remedy)
 
     def _renew(self, pool: LoaderPool) -> bool:
-        """Send the loader processes the dataset if it may have changed, and return whether it was sent.
-
-        Raises ProgramError if it cannot be pickled.
-        """
+        """Send the loader processes the dataset if it may have changed, and return whether it was sent."""
         if self._loaders_collate:
             try:
                 return pool.renew(self._read, self._collator)
@@ -753,18 +712,11 @@ class Batches:
 
     @property
     def _pins(self) -> bool:
-        """Whether a background thread copies the prefetched mini-batches to pinned memory.
-
-        A program's own collate function cannot run in that thread, since it may draw random numbers.
-        """
+        # A program's own collate function may draw random numbers, so it cannot run in the pinning thread.
         return self._pin_for is not None and (self._loaders_collate or self._collator.collate is None)
 
     def _pin(self, number: int, futures: list["Future[Any]"], whole: bool) -> list[Collated] | None:
-        """Wait until the loader processes have read mini-batch `number`; return its pinned micro-batches.
-
-        `futures` are their tasks for it. With `whole`, they collate it too; otherwise that is done here.
-        Returns None if a stream has not been read up to the mini-batch yet.
-        """
+        """Await and pin a mini-batch, collating it unless `whole`. None means that a stream is behind."""
         assert self._pin_for is not None
         parts: list[Collated] | None
         if whole:

@@ -48,11 +48,11 @@ class Collator:
     micro-batches."""
 
     def __call__(self, ticket: int, blocks: Sequence[Any]) -> list[Collated] | None:
-        """Split the examples of the mini-batch with index `ticket` into micro-batches, and collate each.
+        """Split the examples into micro-batches and collate each, or raise ProgramError if torch cannot.
 
         `blocks` are the lists of examples as they were read, or micro-batches from the dataset's
         `__getitems__` (`Fetched`). Returns None if a block is None, which means that a streamed dataset has
-        not been read that far yet. Raises ProgramError if torch cannot collate.
+        not been read that far yet.
         """
         if any(block is None for block in blocks):
             return None
@@ -68,10 +68,7 @@ class Collator:
         ]
 
     def seeded(self, ticket: int) -> Collate:
-        """Return the collate function, after seeding the random generators for mini-batch number `ticket`.
-
-        Nothing is seeded for torch's default one, which draws no random numbers.
-        """
+        """Return the collate function, seeded for `ticket` unless it is torch's, which draws nothing."""
         if self.collate is None:
             return _default
         return seeded_collate(self, copy_example, self.seed, "collate", ticket, *self.local_rank.stream)
@@ -128,10 +125,7 @@ def _default(examples: Any) -> Any:
 
 
 def _difference(examples: Sequence[Any], where: str = "") -> str:
-    """Describe why the examples cannot be collated; empty if the cause is not apparent.
-
-    If `examples` are one field of the real examples, `where` names it for the message, as in `['image'][0]`.
-    """
+    """Say why the examples, or their field `where`, cannot be collated; "" if that is not apparent."""
     first = examples[0]
     place = f"the examples' item {where}" if where else "they"
     if isinstance(first, Tensor | np.ndarray):
@@ -153,10 +147,6 @@ def _difference(examples: Sequence[Any], where: str = "") -> str:
 
 
 def _first_difference(examples: Sequence[Any], keys: Iterable[Any], where: str) -> str:
-    """Describe why the first faulty one of the examples' fields `keys` cannot be collated; "" if none is.
-
-    `where` names the enclosing field for the message, as in `['image']`, and is empty at the top level.
-    """
     for key in keys:
         if difference := _difference([example[key] for example in examples], f"{where}[{key!r}]"):
             return difference

@@ -47,11 +47,7 @@ class DataSource(NamedTuple):
 
 
 class DataChecks:
-    """Checks one worker process's data for mistakes, such as repeated batches.
-
-    `send` passes a hash to the aggregator, which compares it with those of other workers. `notice` warns the
-    user.
-    """
+    """Checks a process's data for mistakes. `send` passes hashes to the aggregator, which compares them."""
 
     def __init__(
         self,
@@ -84,11 +80,7 @@ class DataChecks:
         self._loader_check = LoaderCheck(self._send, self._warn_once)
 
     def after_read(self, number: int, epoch: int, part: Collated, shard: DataShard | None = None) -> None:
-        """Run the checks that are due on `part`, the first micro-batch of a mini-batch that was just read.
-
-        `number` is the mini-batch's index in the data or, if `shard` is given, in that shard of the stream.
-        `epoch` is the pass over the data that it belongs to.
-        """
+        """Run the due checks on the first micro-batch of mini-batch `number`, counted within any `shard`."""
         source = self._source
         assert source is not None
         index, shards = shard or (0, 1)
@@ -100,11 +92,7 @@ class DataChecks:
         self._loader_check.after_read(epoch)
 
     def hash_batch(self, epoch: int, number: int, batch: Any) -> None:
-        """Hash a collated batch if that is due, so that the aggregator can detect repeated batches.
-
-        The first few batches are due, and then a few at intervals. `number` must be unique among the job's
-        batches.
-        """
+        """Hash the first few batches and then a few at intervals. `number` must be unique in the job."""
         began = self._clock()
         if not self._batches_due and began < self._next_batches_at:
             return
@@ -137,10 +125,9 @@ class DataChecks:
     def check_examples(
         self, reader: MapReader, task: ReadTwice, pool: LoaderPool | None, *, compares_workers: bool
     ) -> bool:
-        """Read a few examples of a map-style dataset twice, to check that all processes get the same values.
+        """Read a few examples twice, and return whether a loader process gets other values.
 
-        `task` has their indices. With `compares_workers`, their hashes are compared with those of other
-        workers. Returns whether a loader process of the `pool`, if there is one, gets other values.
+        With `compares_workers`, their hashes are compared with those of other workers.
         """
         if pool is not None:
             return self._loader_check.compare_dataset(pool, reader, task, compares_workers=compares_workers)
@@ -150,10 +137,7 @@ class DataChecks:
         return False
 
     def check_stream_in_loader(self) -> None:
-        """Hash a streaming dataset when a loader process has received its copy.
-
-        This allows a warning if the program later changes the original, which that copy would not show.
-        """
+        """Hash a stream that a loader process has copied, to warn if the program later changes it."""
         assert self._source is not None
         self._loader_check.begin_stream(self._source.stream)
 

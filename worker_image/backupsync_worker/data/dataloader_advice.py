@@ -19,10 +19,7 @@ from backupsync.spec.suggestions import kept_by_ddp_mode
 
 
 def dataloader_advice(loader: DataLoader[Any]) -> str:
-    """Return advice for a program that has provided a DataLoader where the job expects a dataset.
-
-    It names the settings of `loader` that its dataset alone would lose, and how to replace them.
-    """
+    """Name the settings of `loader` that its dataset alone would lose, and how to replace them."""
     batch_size = getattr(loader.batch_sampler, "batch_size", None)
     advice = "return the DataLoader's .dataset instead and set spec.training.batchSize"
     if batch_size is not None:

@@ -50,10 +50,7 @@ _STREAM_CHANGED: Final = (
 
 
 def fingerprints_of_copy(reader: MapReader, indices: tuple[int, ...]) -> list[DataFingerprint]:
-    """Return hashes of the examples at `indices`, for comparison between workers.
-
-    They are read from a copy of the dataset if possible, because a read may change it.
-    """
+    """Hash the examples for comparison between workers, from a copy, as a read may change the dataset."""
     return read_copy(reader.dataset, lambda copy: _fingerprints_of(MapReader(copy, reader.seed), indices))
 
 
@@ -112,12 +109,11 @@ class LoaderCheck:
     ) -> bool:
         """Return whether a loader process gets other values than this one for a map-style dataset's examples.
 
-        `task` selects the examples. With `compares_workers`, their hashes are also sent for comparison with
-        other workers; without it, a second copy of the dataset shows whether reading modifies it.
-
-        This process reads a copy, because a read may open a file, after which the dataset could not be sent
-        to loader processes again. The loader process reads the dataset that is trained on, so it takes part
-        only if reading has not changed the examples here.
+        With `compares_workers`, their hashes are also sent for comparison with other workers; without it, a
+        second copy of the dataset shows whether reading modifies it. This process reads a copy, because a
+        read may open a file, after which the dataset could not be sent to loader processes again. The loader
+        process reads the dataset that is trained on, so it takes part only if reading has not changed the
+        examples here.
         """
         few = task._replace(indices=task.indices[:_LOADER_EXAMPLES])
         is_stable = False
@@ -158,18 +154,12 @@ class LoaderCheck:
                 self._notice(reasons.SAME_MINI_BATCHES, *READS_CHANGE_DATASET)
 
     def begin_stream(self, stream: Any) -> None:
-        """Hash the worker's iterable dataset, to notice if the program changes it later.
-
-        The loader process reads a copy, and would not see such a change.
-        """
+        """Hash the stream to notice later changes, which the loader process's copy would not see."""
         with suppress(Exception):
             self._stream = stream, _digest_of(stream)
 
     def after_read(self, epoch: int) -> None:
-        """Count a mini-batch, and check whether the program has changed its stream, if that is due.
-
-        `epoch` is the current pass over the data. The check is due at the latest when a new pass begins.
-        """
+        """Check whether the program has changed its stream, if that is due, as it is at each new pass."""
         self._count += 1
         if self._first_epoch is None:
             self._first_epoch = epoch

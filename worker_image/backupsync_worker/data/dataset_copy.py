@@ -35,10 +35,7 @@ _Result = TypeVar("_Result")
 
 
 def read_copy(dataset: Any, read: Callable[[Any], _Result]) -> _Result:
-    """Call `read` on a copy of the dataset, or on the original if it cannot be copied; return the result.
-
-    This is for reads that are not trained on, because a read may change the dataset's state.
-    """
+    """Call `read` on a copy of the dataset, or on the original if it cannot be copied."""
     try:
         with fork_rng():  # copying a generator draws a seed
             copy = _copy_of(dataset)
@@ -56,10 +53,7 @@ def read_copy(dataset: Any, read: Callable[[Any], _Result]) -> _Result:
 
 
 def chooses_what_to_pickle(value: Any) -> bool:
-    """Whether an object has a `__getstate__` that the user's program defines, not a library.
-
-    A pickled copy would lack whatever that method leaves out.
-    """
+    """Whether the program defines `__getstate__`, so that a pickled copy may lack something."""
     method = getattr(type(value), "__getstate__", None)
     return not is_library(getattr(method, "__globals__", {}))
 
@@ -78,10 +72,7 @@ class _LimitedStream(io.BytesIO):
 
 
 def _shared_object(index: int) -> Any:
-    """Stand in, within a pickle, for an object that a dataset's copy shares with the original.
-
-    It is never called: `_CopyUnpickler` replaces it with a lookup of that object by `index`.
-    """
+    """Stands for a shared object in the pickle. `_CopyUnpickler` replaces it with a lookup."""
     raise NotImplementedError
 
 
@@ -101,10 +92,7 @@ class _CopyPickler(ViewPickler):
         self._generator_ids = set(map(id, (*KEPT_GENERATORS.reseeded(), *KEPT_GENERATORS.seeded.values())))
 
     def reducer_override(self, obj: Any) -> Any:
-        """Return how pickle should rebuild `obj`, a part of the dataset, or NotImplemented for the default.
-
-        Raises PicklingError if a copy would be unsafe, incomplete or too large, or if `obj` is a GPU tensor.
-        """
+        """Raise PicklingError if a copy of `obj` would be unsafe, incomplete, too large or on a GPU."""
         if obj is _shared_object:
             return NotImplemented
         kind = type(obj)

@@ -28,10 +28,7 @@ the whole dataset. `_DATASET_ITEMS` is that limit for the length of a container.
 
 
 def isolate(examples: list[Any], first: int = 0) -> None:
-    """Replace the examples from index `first` on with copies, so that the dataset cannot overwrite them.
-
-    Memory that nothing else refers to, or that is read-only, is not copied.
-    """
+    """Copy the examples from `first` on, except memory that is read-only or has no other reference."""
     for index in range(first, len(examples)):
         is_private = _count_references(examples, index) == _PRIVATE_REFERENCES
         examples[index] = _copy(examples[index], is_private, _MAX_DEPTH)
@@ -53,11 +50,7 @@ _PRIVATE_REFERENCES: Final = _count_references([object()], 0)
 
 
 def _copy(value: Any, is_private: bool, depth: int) -> Any:
-    """Copy the writable parts of a dataset's example, down to `depth` levels of nesting.
-
-    `is_private` means that nothing but the worker's list of examples refers to `value`. The dataset then
-    cannot overwrite memory that `value` alone owns, so that needs no copy.
-    """
+    """Copy the writable parts. If only our list refers to `value`, memory that it alone owns is kept."""
     kind = type(value)
     if kind in _IMMUTABLE or not depth:
         return value
@@ -128,10 +121,7 @@ def _is_example_data(member: Any) -> bool:
 
 
 def _owns_memory(tensor: Tensor) -> bool:
-    """Whether a tensor shares its memory with no other tensor and no NumPy array.
-
-    Sharing with NumPy shows in a storage that cannot be resized.
-    """
+    """Whether no tensor or array shares its memory. NumPy makes a shared storage non-resizable."""
     if type(tensor) is not Tensor or tensor._base is not None or tensor.layout is not torch.strided:
         return False
     return owns_storage(tensor) and tensor.untyped_storage().resizable()

@@ -50,10 +50,7 @@ def fingerprint(value: Any, *, whole: bool = False, max_parts: int | None = None
 
 
 def has_different_examples(batch: Any, depth: int = _MAX_DEPTH) -> bool:
-    """Whether the first and the last example of a collated batch differ in any field.
-
-    It compares samples of their values, and searches containers that are nested at most `depth` levels deep.
-    """
+    """Whether samples of a collated batch's first and last example differ in any field."""
     if isinstance(batch, Tensor | np.ndarray):
         is_dense = not isinstance(batch, Tensor) or (batch.layout is torch.strided and not batch.is_nested)
         return (

@@ -30,10 +30,7 @@ def has_shuffle_buffer(dataset: Any) -> bool:
 
 
 def epoch_changes_examples(dataset: Any) -> bool:
-    """Whether `set_epoch` would change which examples a stream has, or a stream inside it.
-
-    That is so if it selects examples by their position, and the epoch changes those positions.
-    """
+    """Whether the stream, or one inside it, selects examples by positions that `set_epoch` changes."""
     if not callable(getattr(dataset, "set_epoch", None)):
         return False
     streams = streams_in(dataset)

@@ -36,10 +36,7 @@ epoch's shuffled order."""
 
 
 def read_lengths(lengths_of: LengthsOf, dataset: Any) -> Lengths:
-    """Return the length of each example of `dataset`, as given by the user's function `lengths_of`.
-
-    Raises ProgramError if the dataset is a stream, or unless there is one valid length for each example.
-    """
+    """Call `lengths_of`. Raises ProgramError for a stream, or unless each example has a valid length."""
     if isinstance(dataset, IterableDataset):
         raise ProgramError(
             f"{GROUP_BY_LENGTH_FIELD}: the dataset is a stream ({type(dataset).__name__}), whose examples "
@@ -87,9 +84,7 @@ def digest_of(lengths: Lengths) -> bytes:
 
 
 def window_bounds(examples: int, grouping: LengthGrouping) -> list[int]:
-    """Return the boundaries of the windows, which are the runs of an epoch that are each sorted by length.
-
-    The list has the position at which each window begins, and then the end of the last one.
+    """Return the position at which each window begins, and then the end of the last one.
 
     The windows are about equally large. Their number is even, so that an epoch ends with long examples, as
     the next one begins. There are at least two, so that every epoch has other batches. The examples of a

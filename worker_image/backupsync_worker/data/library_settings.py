@@ -17,11 +17,7 @@ from backupsync_worker.tensors.references import attributes_of, is_library
 
 
 def assigned_library_variables() -> dict[ModuleType | type, dict[str, Any]]:
-    """Return the current values of library variables that the user's code assigns, by module or class.
-
-    An example is PIL's `MAX_IMAGE_PIXELS`. Only plain values count, such as numbers, strings, paths and small
-    collections of them.
-    """
+    """Return the plain values of the library variables that the program assigns, by module or class."""
     namespaces = map(attributes_of, list(sys.modules.values()))
     files = {namespace["__file__"] for namespace in namespaces if not is_library(namespace)}
     variables: dict[ModuleType | type, dict[str, Any]] = {}
@@ -61,10 +57,7 @@ def _imported_names(node: ast.AST) -> Iterator[tuple[str, str]]:
 
 
 def _library_owner(path: str) -> ModuleType | type | None:
-    """Return the imported module or class of a library that has the dotted name `path`.
-
-    Returns None if there is none, or if it is the program's own or `sys`.
-    """
+    """Return the imported library module or class with this dotted name, unless it is `sys`."""
     owner: Any = sys.modules.get(path)
     parent_path, _, name = path.rpartition(".")
     if owner is None and parent_path and (parent := _library_owner(parent_path)) is not None:

@@ -60,11 +60,7 @@ class UnpicklableResult(Exception):  # noqa: N818 -- a state, not a fault
 
 
 class _Read(NamedTuple):
-    """A request to a data loading process to call the read function on each of `tasks`.
-
-    If `finishes` is true, it also collates the examples into the mini-batch with the index `ticket`.
-    Otherwise it returns only the first task's examples.
-    """
+    """A request to read `tasks`. With `finishes` they are collated; otherwise only the first is returned."""
 
     tasks: Sequence[Any]
     ticket: Any = None
@@ -112,11 +108,9 @@ class LoaderPool:
         return self._threads.submit(lambda: self._run(_Read([task])).load())
 
     def submit_whole(self, ticket: Any, tasks: Sequence[Any], *, is_urgent: bool) -> "list[Future[Any]]":
-        """Start to read a whole mini-batch in the loader processes, and to collate it there too.
+        """Start to read and collate a mini-batch. The last of the futures has the collated result.
 
-        Each of `tasks` reads some of its examples. They are divided among the processes if the mini-batch
-        `is_urgent`, which takes more copies. Returns the futures of all that work. The last one has the
-        collated result.
+        The tasks are divided among the processes if the mini-batch `is_urgent`, which takes more copies.
         """
         if not is_urgent or len(tasks) == 1 or len(self._children) == 1:
             return [self._threads.submit(lambda: self._run(_Read(tasks, ticket, finishes=True)).load())]
@@ -142,10 +136,7 @@ class LoaderPool:
 
     @contextmanager
     def copies(self) -> Iterator[tuple[Fetch, Finish | None]]:
-        """Yield copies of the pool's read and collate functions, as a loader process would get them.
-
-        The read function holds a copy of the dataset. Raises MemoryError if that would take much memory.
-        """
+        """Yield the functions as a loader process gets them, or raise MemoryError if they are too large."""
         payload = self._shared_pickle.payload
         if len(payload.data) > _MAX_CHECKED_COPY_BYTES:
             raise MemoryError("the dataset is too large to be copied")
@@ -188,10 +179,7 @@ class LoaderProcess:
         """What the process was last sent. It owns shared memory that the process may have yet to map."""
 
     def ask(self, task: _Read | _Finish, functions: SharedPickle) -> Pickled:
-        """Have the loader process carry out a task with these read and collate functions; return its answer.
-
-        Raises what the task raised there, or LoaderDied if the process has exited.
-        """
+        """Carry out a task in the loader process. Raises what it raised there, or LoaderDied."""
         try:
             if functions is not self._functions:
                 self._channel.send(Pickled.of(functions.payload))
@@ -228,10 +216,7 @@ class LoaderProcess:
 
 
 def _serve(pipe: Connection) -> None:
-    """Run a data loading process: answer the worker's requests to read or collate until `pipe` closes.
-
-    The worker first sends the read and collate functions through the pipe.
-    """
+    """Run a loader process, which answers the worker's requests until `pipe` closes."""
     prepend_import_path(sys.path[0])
     ASSIGNMENTS.install()
     SHOWN_OUTPUT.install_in_loader()
@@ -291,10 +276,7 @@ def _exit_with_parent() -> None:
 
 
 def _portable(error: BaseException) -> BaseException:
-    """Return `error` if it survives pickling, or else a RuntimeError with its type's name and message.
-
-    The RuntimeError keeps the index of the dataset example that could not be read, if `error` has one.
-    """
+    """Return `error` if it survives pickling, or else a RuntimeError with its text and example's index."""
     try:
         pickle.loads(pickle.dumps(error))  # noqa: S301
     except Exception:  # pickling can raise anything

@@ -53,10 +53,7 @@ class _Variables(NamedTuple):
 
 
 class _Contents(NamedTuple):
-    """The attributes and items of an object that cannot be pickled whole for a loader process.
-
-    An example is a configuration object that has a `__getattr__` or holds a lambda.
-    """
+    """The attributes and items of an object that cannot be pickled whole, as when it holds a lambda."""
 
     attributes: dict[str, Any]
     items: dict[Any, Any] | None
@@ -74,10 +71,7 @@ class _OnLoad:
 
 @contextmanager
 def ignored_settings() -> Iterator[None]:
-    """Within the block, unpickle a dataset without applying the module variables that were sent with it.
-
-    Those are meant for loader processes. The worker uses this when it loads a copy of its own dataset.
-    """
+    """Unpickle a dataset in the worker itself, without the settings meant for loader processes."""
     _are_ignored.set()
     try:
         yield
@@ -114,10 +108,7 @@ def settings_for(*roots: Any) -> tuple[object, ...]:
 
 
 def variables_read_by(root: Any) -> list[Any]:
-    """Return the values of the program's module and class variables that the code of `root` names.
-
-    Those of the main script are included. Callables and modules are left out.
-    """
+    """Return the program's variables that `root`'s code names, also the script's, but no code or modules."""
     code = _UsedCode(includes_script=True)
     code.search((root,))
     owners: list[ModuleType | type] = [*(sys.modules[name] for name in sorted(code.modules)), *code.classes]
@@ -133,10 +124,7 @@ def names_used_by(root: Any) -> set[str]:
 
 
 class _UsedCode:
-    """Finds the user's own modules and classes that given objects refer to, directly or indirectly.
-
-    It also collects the global and attribute names that their code uses, to tell which variables it may read.
-    """
+    """Finds the program's modules and classes that objects refer to, and the names that their code uses."""
 
     def __init__(self, *, includes_script: bool = False) -> None:
         self._includes_script = includes_script
@@ -147,10 +135,7 @@ class _UsedCode:
         self._seen: dict[int, Any] = {}
 
     def search(self, roots: tuple[Any, ...]) -> None:
-        """Record the program's modules, classes and names that the code reachable from `roots` uses.
-
-        The search continues through the module variables that this code names, until it finds nothing new.
-        """
+        """Search the code reachable from `roots`, and the variables that it names, until nothing is new."""
         pending = list(roots)
         while pending:
             numbered = {str(number): value for number, value in enumerate(pending)}
@@ -180,10 +165,7 @@ class _UsedCode:
                 self.assigned_names.update(_assigned_in(code))
 
     def _add_module(self, name: Any) -> bool:
-        """Record a module if it belongs to the user's program, and return whether it does.
-
-        The main script counts only with `includes_script`, because loader processes cannot import it.
-        """
+        """Record a module and return True if it is the program's. Loaders cannot import the script."""
         is_wanted = isinstance(name, str) and (name != "__main__" or self._includes_script)
         module = sys.modules.get(name) if is_wanted else None
         if module is None or is_library(attributes_of(module)):
@@ -243,10 +225,7 @@ def _variables_of(owner: ModuleType | type, code: _UsedCode) -> _Variables:
 
 
 def _sendable(value: Any) -> Any:
-    """Return the value if it can be pickled for a loader process, or else its attributes and items.
-
-    Raises PicklingError if neither can be.
-    """
+    """Return the value if it can be pickled, or else its `_Contents`, or raise PicklingError."""
     if survives_pickling(value):
         return value
     if callable(value) or not (issubclass(type(value), dict) or attributes_of(value)):
@@ -256,20 +235,12 @@ def _sendable(value: Any) -> Any:
 
 
 def _sendable_members(members: dict[Any, Any]) -> dict[Any, Any]:
-    """Return an object's attributes or items in a form that can be pickled for a loader process.
-
-    Functions are left out, because importing the module defines them too. Raises PicklingError for a member
-    such as an open file, so that the whole object is left out.
-    """
+    """Functions are left out, as the import defines them. Any other failure leaves out the whole object."""
     return {key: _sendable(member) for key, member in dict.items(members) if type(member) is not FunctionType}
 
 
 def _prepare_process(environment: dict[str, str], modules: list[str]) -> None:
-    """Give a loader process the worker's environment, and import the program's modules in it.
-
-    This precedes unpickling the dataset, since the program may patch a library before it imports that
-    library.
-    """
+    """Run before the dataset is unpickled, since the program may patch a library before importing it."""
     if _are_ignored.is_set():
         return
     os.environ.update(environment)
@@ -297,11 +268,7 @@ def _assign_all(all_variables: list[_Variables], default_dtype: torch.dtype) -> 
 
 
 def _merged(current: Any, value: Any) -> Any:
-    """Return what a loader process assigns to a variable that has `current` there and `value` in the worker.
-
-    That is `current` if it is equal or could be updated in place, so that other references to it, such as a
-    default argument, stay valid. Otherwise it is `value`.
-    """
+    """Return `current` if it is equal or can be updated in place, so that references to it stay valid."""
     if type(value) is _Contents:
         _update(attributes_of(current), value.attributes)
         if value.items is not None and isinstance(current, dict):

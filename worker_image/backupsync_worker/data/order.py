@@ -47,11 +47,7 @@ class EpochOrder:
         return self.kind == "keyed"
 
     def group_by(self, lengths: Lengths, grouping: LengthGrouping) -> None:
-        """From now on, cut the shuffled order into windows, and sort each by the examples' `lengths`.
-
-        `grouping` sets the size of the windows. Call it again after a change of `self.kind`, the shuffling
-        method.
-        """
+        """Sort windows of the shuffled order by `lengths`. Call it again after a change of `kind`."""
         self._grouped = GroupedOrder(self._shuffled, lengths, grouping)
 
     def indices(self, epoch: int, start: int, stop: int) -> list[int]:
@@ -66,10 +62,7 @@ class EpochOrder:
         return self._list(epoch)[start:stop].tolist()
 
     def indices_in(self, ranges: ExampleRanges) -> list[int]:
-        """Return the dataset indices at these ranges of positions.
-
-        Positions count examples from the start of the first epoch, so a range may span several epochs.
-        """
+        """Return the indices at these positions, which count from the first epoch and may span several."""
         indices = []
         for start, stop in ranges:
             position = start

@@ -100,10 +100,7 @@ class SharedPickle:
         ]
 
     def _places_of(self, buffers: list[memoryview]) -> list[BufferLocation | None]:
-        """Return the location of an identical copy of each buffer in this pickle's shared memory, or None.
-
-        The n-th buffer of a given size is compared only with this pickle's n-th buffer of that size.
-        """
+        """Locate an identical copy of each buffer, comparing only the n-th buffers of the same size."""
         places_by_size: dict[int, Iterator[BufferLocation]] = {}
         for size, places in groupby(sorted(self.payload.places, key=_size), key=_size):
             places_by_size[size] = iter(list(places))
@@ -120,10 +117,7 @@ class SharedPickle:
 
 
 def load_payload(payload: Payload) -> Any:
-    """Unpickle a payload from `SharedPickle`, mapping its large buffers from shared memory.
-
-    Raises whatever the value's classes raise, and OSError if the memory is gone.
-    """
+    """Unpickle a `SharedPickle`'s payload. Raises OSError if its shared memory is gone."""
     mapped = {region: _mapped(region) for region in {place.region for place in payload.places}}
     buffers = [mapped[region][offset : offset + size] for region, offset, size in payload.places]
     return pickle.loads(payload.data, buffers=buffers)  # noqa: S301 -- of our own worker
@@ -245,11 +239,7 @@ def dump_with_views(value: Any, create_pickler: Callable[[], _Pickler]) -> _Pick
 
 
 class _DatasetPickler(ViewPickler):
-    """Pickles a dataset, with memory-mapped arrays as references to their files.
-
-    Buffers of at least `large_bytes` go into `buffers` instead of the pickle. With `cpu_only`, a tensor on a
-    GPU raises PicklingError.
-    """
+    """Pickles mapped arrays as references to their files, and puts large buffers into `buffers`."""
 
     def __init__(self, large_bytes: float, cpu_only: bool) -> None:
         buffers: list[memoryview] = []
@@ -272,10 +262,7 @@ class _DatasetPickler(ViewPickler):
         return pickler.stream.getvalue(), pickler.buffers
 
     def reducer_override(self, obj: Any) -> Any:
-        """Pickle memory-mapped arrays by file name, and reject GPU tensors if `cpu_only` is set.
-
-        Classes and functions of `__main__` are rejected too, because loader processes never run the script.
-        """
+        """Reject GPU tensors if `cpu_only`, and code of `__main__`, which loader processes never run."""
         if isinstance(obj, type | FunctionType) and obj.__module__ == "__main__":
             raise pickle.PicklingError(f"{obj.__qualname__} is defined in the script itself")
         if type(obj) in (np.ndarray, np.memmap) and (mapped_again := _file_behind(obj)):
@@ -356,11 +343,7 @@ def _rebuild(data: Any, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
 
 
 def _file_behind(array: np.ndarray[Any, Any]) -> tuple[Any, ...] | None:
-    """Return a `__reduce__` tuple that pickles a memory-mapped array as a reference to its file.
-
-    Returns None if the array must be copied instead: it has no existing file, holds objects, or is
-    copy-on-write, empty or not contiguous.
-    """
+    """Return a `__reduce__` tuple that maps the array's file again, or None if it must be copied."""
     mapped: Any = array
     while mapped is not None and not isinstance(mapped, np.memmap):
         mapped = getattr(mapped, "base", None)

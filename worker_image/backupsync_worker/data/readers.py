@@ -49,10 +49,7 @@ class Task(NamedTuple):
 
 
 class MicroBatchTask(NamedTuple):
-    """A request to read the examples of one micro-batch in a single call of the dataset's `__getitems__`.
-
-    A micro-batch is the part of a mini-batch that goes through one forward pass.
-    """
+    """A request to read one micro-batch in a single call of the dataset's `__getitems__`."""
 
     ticket: int
     start: int
@@ -76,10 +73,7 @@ class Fetched(NamedTuple):
 
 
 class BlocksQuestion(NamedTuple):
-    """Asks whether to call a dataset's own `__getitems__` for small blocks instead of whole micro-batches.
-
-    The reader answers by trying both ways of reading on a few examples.
-    """
+    """Asks whether to call a dataset's own `__getitems__` for blocks instead of whole micro-batches."""
 
     ticket: int
     """The mini-batch index that seeds the reads with which the dataset's `__getitems__` is tested. It differs
@@ -114,11 +108,10 @@ class MapReader:
     seed: int
 
     def __call__(self, task: Task | MicroBatchTask | BlocksQuestion | ReadTwice) -> Any:
-        """Carry out one request to read the dataset.
+        """Carry out a request.
 
         Returns a list of examples for a `Task`, a `Fetched` for a `MicroBatchTask`, and a `TwoReads` for a
-        `ReadTwice`. For a `BlocksQuestion`, it returns whether to call `__getitems__` for a few examples at a
-        time instead of whole micro-batches.
+        `ReadTwice`. The answer to a `BlocksQuestion` is a bool.
         """
         if isinstance(task, BlocksQuestion):
             return read_copy(self.dataset, lambda copy: MapReader(copy, self.seed)._prefers_blocks(task))
@@ -141,10 +134,7 @@ class MapReader:
         return list(self.get_items(indices))
 
     def get_items(self, indices: Sequence[int]) -> Any:
-        """Call the dataset's `__getitems__`, and return its result, as a list if it is an iterator.
-
-        After an error, the examples are read one by one, so that the exception names the one at fault.
-        """
+        """Call `__getitems__`. After an error, read one by one, so that it names the example at fault."""
         try:
             result = self.dataset.__getitems__(list(indices))
             return list(result) if isinstance(result, Iterator) else result
@@ -154,19 +144,13 @@ class MapReader:
             raise
 
     def read_together(self, ticket: int, indices: tuple[int, ...]) -> Any:
-        """Read the dataset's examples at `indices`, and return them as `collate` would get them.
-
-        The read is seeded as for the mini-batch with index `ticket`.
-        """
+        """Read the examples as `collate` would get them, seeded as for `ticket`."""
         if not has_own_getitems(self.dataset):
             return self(Task(ticket, 0, indices))
         return self(MicroBatchTask(ticket, 0, indices, len(indices), 1.0, is_only_one=True)).data
 
     def read_aside(self, ticket: int, indices: tuple[int, ...]) -> Any:
-        """Return the examples at `indices` as `collate` would get them, and restore the random state.
-
-        The read is seeded as for the mini-batch with index `ticket`.
-        """
+        """Like `read_together`, but restore the random state."""
         with fork_rng():
             return self.read_together(ticket, indices)
 
@@ -288,21 +272,15 @@ def own_shard(dataset: Any, rank: int, total: int) -> Any:
 
 
 def has_shard_method(dataset: Any) -> bool:
-    """Whether a stream has `shard(rank, total)`.
-
-    The `shard(num_shards, index)` of Hugging Face and TensorFlow does not count: it divides by files, and
-    there may be fewer files than workers.
-    """
+    """Whether a stream has `shard(rank, total)`."""
     shard = getattr(dataset, "shard", None)
+    # The `shard(num_shards, index)` of Hugging Face and TensorFlow divides by files, and there may be fewer
+    # files than workers.
     return callable(shard) and not {"num_shards", "index"} <= signature_of(shard).parameters.keys()
 
 
 def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
-    """Return the problem if `split_dataset_by_node` has split a stream for another rank or world size.
-
-    Returns None if the split matches this worker's `rank` and the `total` number of workers, if it has a
-    world size of 1, or if there is none.
-    """
+    """Return the problem if `split_dataset_by_node` has split for another rank or world size above 1."""
     split = node_split(dataset)
     if split is None or split.world_size == 1 or split == (rank, total):
         return None
@@ -324,10 +302,7 @@ class ShardPosition:
     """Chooses the next mini-batch of a worker's own data shard, when the aggregator does not name it."""
 
     def __init__(self, total: int, *, unread: bool = False) -> None:
-        """Track the position in one of `total` data shards of a stream.
-
-        `unread` means that no worker had it before, so reading starts at its beginning.
-        """
+        """`unread` means that no worker had the data shard before, so reading starts at its beginning."""
         self.has_begun = False
         self._total = total
         self._next: int | None = 0 if unread else None
@@ -336,10 +311,7 @@ class ShardPosition:
 
     @property
     def is_estimated(self) -> bool:
-        """Whether it is still unknown how far an earlier worker has read this data shard.
-
-        The first read then estimates that from how many mini-batches the job has assigned.
-        """
+        """Whether an earlier worker's position is unknown, and the first read must estimate it."""
         return self._next is None
 
     @property
@@ -354,9 +326,7 @@ class ShardPosition:
         self._numbers_of_ticket = {}
 
     def take(self, ticket: int, *, continues: bool = False) -> tuple[int, int]:
-        """Choose the next mini-batch of this worker's data shard, for the gradient numbered `ticket`.
-
-        Returns two indices within the data shard: of that mini-batch, and of the one to read after it.
+        """Return the index in the data shard of the mini-batch for `ticket`, and that of the next one.
 
         `continues` means that the gradient accumulates several mini-batches, and this is not its first.
         """
@@ -378,9 +348,6 @@ class ShardPosition:
         return number, self.next_number
 
     def lost(self, tickets: Iterable[int]) -> None:
-        """Queue mini-batches to be read again, because their gradients were not applied.
-
-        `tickets` are the job's numbers for those gradients, as they were passed to `take`.
-        """
+        """Queue the mini-batches of these tickets to be read again, as their gradients were not applied."""
         for ticket in tickets:
             self._repeats += self._numbers_of_ticket.pop(ticket, ())

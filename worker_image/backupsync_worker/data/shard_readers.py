@@ -23,10 +23,7 @@ from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 
 class ShardExchange(NamedTuple):
-    """Asks the reader of one shard of an iterable dataset for its position and newest saved state.
-
-    `exchange` may also give the reader a saved state to restore.
-    """
+    """An `Exchange` with the reader of one data shard."""
 
     shard: DataShard
     exchange: Exchange | CompareStart
@@ -39,21 +36,14 @@ class KeepOnly(NamedTuple):
 
 
 class TryRestore(NamedTuple):
-    """Asks a worker's `ShardReaders` whether a shard of an iterable dataset can be restored exactly.
-
-    Restored from `snapshot`, it must yield the examples that originally followed. The test uses a new copy of
-    the data shard, so no open reader is changed.
-    """
+    """Asks whether a new copy of a data shard, restored from `snapshot`, yields the original examples."""
 
     shard: DataShard
     snapshot: Snapshot
 
 
 class TryTwice(NamedTuple):
-    """Asks whether a data shard begins with the same examples each time that it is opened.
-
-    The test uses new copies of the data shard, so no open reader is changed.
-    """
+    """Asks whether two new copies of a data shard begin with the same examples."""
 
     shard: DataShard
 
@@ -74,10 +64,7 @@ class ShardOpener:
     """
 
     def __init__(self, dataset: Any) -> None:
-        """Copy a streaming dataset and save the random state, to open each data shard from the same start.
-
-        Call this before `dataset.shard` is first called. Raises whatever copying the dataset raises.
-        """
+        """Copy the dataset and the random state. Call this before `dataset.shard` is first called."""
         self._python_state = random.getstate()
         self._numpy_state = np.random.get_state()
         self._torch_state = torch.get_rng_state()
@@ -88,10 +75,7 @@ class ShardOpener:
         self._shared_fingerprints = self._fingerprint_shared_data()
 
     def has_shared_data_changed(self) -> bool:
-        """Whether data that the dataset's `shard` method reads has changed since this opener was created.
-
-        That is the data which copies of the dataset share, such as large arrays and module variables.
-        """
+        """Whether data that the copies share and `shard` reads, such as a large array, has changed."""
         return self._fingerprint_shared_data() != self._shared_fingerprints
 
     def _fingerprint_shared_data(self) -> list[bytes]:
@@ -102,10 +86,7 @@ class ShardOpener:
         return [*map(fingerprint, (self._dataset, *variables)), *states]
 
     def open(self, shard: DataShard) -> OpenShard:
-        """Open one data shard of the stream, by calling the method `shard` of a new copy of the dataset.
-
-        The result thus shares its read position with no other data shard.
-        """
+        """Call `shard` on a new copy of the dataset, so that no other data shard shares its position."""
         with fork_rng():
             dataset = copy_of_stream(self._dataset, shares_kept_generators=False)
             seed_everything(0)  # in a new loader process, this also takes over NumPy's entropy
@@ -124,10 +105,7 @@ class ShardOpener:
 
 
 class ShardReaders:
-    """The readers of a stream's data shards that a worker holds, each with its own position.
-
-    They share one cache of mini-batches.
-    """
+    """The readers of a worker's data shards, each with its own position, which share one cache."""
 
     def __init__(
         self,
@@ -136,22 +114,14 @@ class ShardReaders:
         create_reader: Callable[..., StreamReader],
         opener: ShardOpener | None,
     ) -> None:
-        """Start with `stream`, which is the worker's `own` shard of an iterable dataset.
-
-        `create_reader(stream, rank=, shards=)` returns the reader of one shard. Without an `opener`, no other
-        shard can be read.
-        """
+        """Start with `stream`, the worker's `own` data shard. Without an `opener`, no other can be read."""
         self.opener = opener
         self._create_reader = create_reader
         self._readers = {own: self._reader_of(own, stream)}
         self._generators: dict[DataShard, dict[str, Any]] = {own: {}}
 
     def __call__(self, task: DataShardBatch | ShardExchange | KeepOnly | TryRestore | TryTwice) -> Any:
-        """Pass a task to the `StreamReader` of its data shard, and return the answer.
-
-        `KeepOnly` instead closes readers, and `TryRestore` and `TryTwice` return whether their test has
-        passed.
-        """
+        """Pass a task to its data shard's reader, or handle `KeepOnly`, `TryRestore` or `TryTwice`."""
         if isinstance(task, KeepOnly):
             return self._keep_only(task.shards)
         if isinstance(task, TryRestore):

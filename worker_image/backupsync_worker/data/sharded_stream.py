@@ -54,13 +54,11 @@ _NOT_REWOUND: Final = (
 
 
 class ShardedStream:
-    """Maps each mini-batch that a worker is assigned to a position in a shard of a streamed dataset.
+    """Maps each of a worker's tickets to a position in a data shard.
 
-    The readers of the data shards may be in a loader process.
-
-    The aggregator names the data shard and position for each ticket (mini-batch index). Where it does not,
-    the worker reads its own data shard and counts the mini-batches itself: in a script that has passed
-    its dataset to BackupSync late or has switched to another dataset.
+    The aggregator normally names both. Where it does not, the worker reads its own data shard and counts the
+    mini-batches itself: in a script that has passed its dataset to BackupSync late or has switched to another
+    dataset. The readers of the data shards may be in a loader process.
     """
 
     def __init__(
@@ -73,12 +71,7 @@ class ShardedStream:
         submit: Callable[[Any], "Future[Any]"],
         link: JobLink,
     ) -> None:
-        """Start at `position` in `own`, the part of the streamed `dataset` for this worker's rank.
-
-        `mobility` is "movable" if the worker can take over other data shards, or else the reason why not.
-        `submit` sends a request to `readers`, which may be in a loader process, and `link` sends messages and
-        warnings to the aggregator.
-        """
+        """Start at `position` in `own`. `submit` sends a request to `readers`, wherever they run."""
         self._dataset = dataset
         self._fingerprint = fingerprint(dataset)
         self._readers = readers
@@ -104,11 +97,7 @@ class ShardedStream:
         return self._mobility
 
     def give_up_other_shards(self, why: Mobility = "not-copyable") -> bool:
-        """Stop taking over other workers' data shards, and read only this worker's own from now on.
-
-        `why` is the reason that `mobility` then reports. Returns False if the worker already read only its
-        own.
-        """
+        """Read only the own data shard from now on, because of `why`. Return False if it already did."""
         if self._readers.opener is None:
             return False
         self._readers.opener = None
@@ -191,8 +180,8 @@ class ShardedStream:
     def _continue_own_count(self, assign: Assign, previous: Assign | None) -> None:
         """Set the position in the worker's own data shard, when the aggregator names no mini-batches.
 
-        `assign` is the aggregator's new assignment of work, and `previous` the one before, if any. The
-        position changes only at the start, or with a new aggregator, which may have returned to a checkpoint.
+        The position changes only at the start, or with a new aggregator, which may have returned to a
+        checkpoint.
         """
         position = self._position
         has_new_aggregator = previous is not None and previous.epoch != assign.epoch
@@ -208,11 +197,7 @@ class ShardedStream:
     def take(
         self, ticket: int, next_tickets: Sequence[int], first: int | None
     ) -> tuple[DataShardBatch, list[DataShardBatch]]:
-        """Return the data shard and position that `ticket` is read from, and those to prefetch.
-
-        `next_tickets` are those that the worker is already assigned. If one gradient covers several
-        mini-batches and this is a later one, `first` is the index of the first.
-        """
+        """Return the data shard and position of `ticket`, and those to prefetch. See `Batches.get`."""
         reads = self._reads
         if reads is None:
             self._current = self._own
@@ -229,32 +214,19 @@ class ShardedStream:
         return current, following
 
     def lost(self, tickets: Iterable[int]) -> None:
-        """Queue the mini-batches with these indices to be read again, as their gradients were not applied.
-
-        This matters only if the worker chooses its mini-batches itself, rather than the aggregator.
-        """
+        """Repeat these mini-batches, if the worker rather than the aggregator chooses them."""
         self._position.lost(tickets)
 
     def reading(self, number: int) -> AbstractContextManager[None]:
-        """Return a context manager for one attempt to read mini-batch `number` of the current data shard.
-
-        It reports progress to the aggregator if the read begins with restoring a saved state.
-        """
+        """The context of one attempt to read, which reports progress if it begins with a restore."""
         return self._progress_of(self._current).reading(number)
 
     def not_reached(self, number: int) -> None:
-        """Tell the aggregator how far the worker has fast-forwarded its current data shard.
-
-        This happens only if it is, or has been, far behind the mini-batch `number` that it must read.
-        """
+        """Report how far the current data shard has been read, if it is or was far behind `number`."""
         self._progress_of(self._current).not_reached(number)
 
     def reached(self, ticket: int) -> None:
-        """After the mini-batch with index `ticket` was read, send the aggregator what a resume needs.
-
-        That is the data shard's latest saved state, and its position if the worker counts that itself. It
-        never blocks.
-        """
+        """Send what a resume needs: the latest snapshot, and any position counted here. It never blocks."""
         if self._reads is None:
             self._link.send(ShardRead(ticket, self._position.next_number))
         progress = self._progress_of(self._current)

@@ -27,10 +27,7 @@ status."""
 
 @dataclass(frozen=True)
 class ShortBatch:
-    """An epoch's short last mini-batch, with `size` examples instead of `full_size`, that raised an error.
-
-    It is used to test whether the size is the cause.
-    """
+    """An epoch's last mini-batch, with `size` examples instead of `full_size`, that raised an error."""
 
     size: int
     full_size: int
@@ -44,11 +41,7 @@ class ShortBatch:
     leave nothing to train on."""
 
     def fails_only_if_short(self, part: list[Any], use: Callable[[Any], object] = lambda _: None) -> bool:
-        """Whether the micro-batch `part` raises an error only because it has too few examples.
-
-        It is collated and passed to `use` twice: with its examples repeated to the full size, which must
-        work, and as it is, which must fail.
-        """
+        """Whether `use` fails on the collated `part`, but works with its examples repeated to full size."""
         if len(part) >= self.full_part_size:
             return False
         filled = list(islice(cycle(part), self.full_part_size))
@@ -64,10 +57,7 @@ class ShortBatch:
         return True
 
     def explain(self, error: Exception) -> str:
-        """Return the message that an epoch's last mini-batch is skipped, as its short size causes `error`.
-
-        Raises ProgramError if nothing would be left to train on.
-        """
+        """Return the message that the mini-batch is skipped, or raise ProgramError if no other is left."""
         cause = f"{type(error).__name__}: {error}"[:_MAX_ERROR_LENGTH]
         sizes = f"{self.size} of {self.full_size} examples"
         smallest_part = min(map(len, self.parts))

@@ -29,10 +29,7 @@ def decode_state(data: bytes) -> Any:
 
 
 def values_in(data: bytes) -> set[tuple[tuple[int, ...], Any]]:
-    """Return each scalar in a stream's encoded `state_dict`, so that two states can be compared.
-
-    `data` comes from `encode_state`. Each item is (the list indices that lead to the scalar, its value).
-    """
+    """Return each scalar in a result of `encode_state`, after the list indices that lead to it."""
     values = set()
     pending: list[tuple[tuple[int, ...], Any]] = [((), msgpack.decode(data))]
     while pending:
@@ -45,10 +42,7 @@ def values_in(data: bytes) -> set[tuple[tuple[int, ...], Any]]:
 
 
 def example_bytes(examples: list[Any]) -> bytes:
-    """Serialize a dataset's `examples` for comparison: equal ones give equal bytes in any process.
-
-    Raises an exception if an example cannot be serialized.
-    """
+    """Serialize examples so that equal ones give equal bytes in any process, or raise if one cannot be."""
     return msgpack.encode(_tagged(examples, _describe))
 
 
@@ -66,10 +60,7 @@ def _describe(value: Any) -> Any:
 
 
 def _tagged(value: Any, other: Callable[[Any], Any]) -> Any:
-    """Convert a value for msgpack: a scalar stays, and a container or array becomes [type name, ...].
-
-    A value of any other type is passed to `other`.
-    """
+    """Convert a container or array to [type name, ...] for msgpack, and pass unknown types to `other`."""
     if value is None or type(value) in (bool, float, str, bytes):
         return value
     if type(value) is int:

@@ -80,14 +80,11 @@ class Cursor:
         return self._iterator is not None
 
     def state_dict(self) -> Any:
-        """Return the stream's `state_dict()`.
-
-        A litdata stream is given the number of examples read so far, because it leaves counting them to its
-        loader.
-        """
+        """Return the stream's `state_dict()`."""
         if "num_samples_yielded" not in _parameters_of(self.dataset.state_dict):
             return self.dataset.state_dict()
         batch_size = self.batching.batch_size
+        # litdata leaves counting the examples to its loader.
         count = (self.number - self.epoch_start) * batch_size
         return self.dataset.state_dict(num_samples_yielded=count, num_workers=1, batch_size=batch_size)
 

@@ -56,11 +56,7 @@ class JobLink(NamedTuple):
 
 
 class StreamProgress:
-    """Passes states, progress and warnings between the aggregator and the reader of a streamed dataset.
-
-    A state holds the dataset's `state_dict`, from which reading can continue. This object runs in the worker,
-    whereas the `StreamReader` may run in a loader process.
-    """
+    """Passes snapshots, progress and warnings between the aggregator and a stream's reader, in the worker."""
 
     def __init__(
         self,
@@ -96,10 +92,7 @@ class StreamProgress:
         self.give(assign.stream_state)
 
     def give(self, state: bytes | UnsetType) -> bool:
-        """Give a streamed dataset's reader a saved state to continue from.
-
-        Returns False if the state is unset or unusable.
-        """
+        """Give the reader a saved state to continue from. Return False if it is unset or unusable."""
         snapshot = self.decode(state)
         if snapshot is not None:
             self._given = snapshot
@@ -107,11 +100,7 @@ class StreamProgress:
         return snapshot is not None
 
     def decode(self, state: bytes | UnsetType) -> Snapshot | None:
-        """Decode a stream's saved state that the aggregator has sent.
-
-        Returns None if it is unset or invalid, if states are not used, or if it was saved with another seed,
-        batch size or data shard.
-        """
+        """Return None if the state is unset, invalid, unused, or of another seed, batch size or shard."""
         if state is UNSET or not self._uses_state:
             return None
         try:
@@ -121,21 +110,14 @@ class StreamProgress:
         return snapshot if snapshot.batching == self._batching else None
 
     def reading(self, number: int) -> AbstractContextManager[None]:
-        """Return a context manager for one attempt to read mini-batch `number` of a streamed dataset.
-
-        It reports progress to the aggregator if the read begins with restoring a saved state.
-        """
+        """The context of one attempt to read, which reports progress if it begins with a restore."""
         snapshot = self._given
         self._given = None
         return nullcontext() if snapshot is None else self.restoring(snapshot, number)
 
     @contextmanager
     def restoring(self, snapshot: Snapshot, number: int) -> Iterator[None]:
-        """Report progress from a thread while the block restores a streamed dataset from `snapshot`.
-
-        The worker would otherwise seem to hang, as the restore cannot report its progress itself. `number` is
-        the mini-batch that the worker has to reach.
-        """
+        """Report progress from a thread during a restore, so that the worker does not seem to hang."""
         has_returned = threading.Event()
         thread = threading.Thread(
             target=self._report_restore, args=(snapshot, number, has_returned), name="backupsync-restore"
@@ -154,11 +136,7 @@ class StreamProgress:
             self._link.send(CatchingUp(min(snapshot.number, number), number))
 
     def not_reached(self, number: int) -> None:
-        """Report a streamed dataset's position to the aggregator while waiting for mini-batch `number`.
-
-        The reports begin once the stream is behind by more than `BEHIND_ITERATIONS` mini-batches per worker
-        of the job, and continue until it has caught up.
-        """
+        """Report the position, from when the stream is far behind `number` until it has caught up."""
         report = self._submit(Exchange()).result()
         self._take(report)
         if self._is_catching_up or number - report.position > BEHIND_ITERATIONS * self._link.workers:
@@ -166,10 +144,7 @@ class StreamProgress:
             self._link.send(CatchingUp(min(report.position, number), number))
 
     def reached(self, ticket: int) -> None:  # noqa: ARG002 -- a sharded stream needs it
-        """After a mini-batch was read, send the aggregator any new saved state or hashes of the stream.
-
-        It never blocks. `ticket`, the mini-batch's index, is not used here.
-        """
+        """Send the aggregator any new snapshot or hashes of the stream. It never blocks."""
         self._is_catching_up = False
         if not self._uses_state and not self._awaits_start:
             return

@@ -44,10 +44,7 @@ waits for, and those that it prefetches."""
 
 
 class Exchange(NamedTuple):
-    """Asks an iterable dataset's reader for a `Report` of its progress.
-
-    `snapshot`, if any, is a saved state of the dataset to resume from. The reader may be in a loader process.
-    """
+    """Asks a stream's reader for a `Report`, and may give it a `snapshot` to resume from."""
 
     snapshot: Snapshot | None = None
 
@@ -112,10 +109,10 @@ class StreamReader:
     ) -> None:
         """Read `dataset` in batches of `batch_size`, which covers all `steps` local optimizer steps.
 
-        `passes` is the number of epochs. If `dataset` is one of `shards` data shards, `rank` is its index.
-        Their readers may share a `cache`. With `saves_state`, the dataset's `state_dict` is saved and
-        restored. With `has_own_collate`, the examples are copied, as the user's `collate` may modify them.
-        `shares_order` means that the data shards pick their examples from one order, which none may leave.
+        If `dataset` is one of `shards` data shards, `rank` is its index. Their readers may share a `cache`.
+        With `saves_state`, the dataset's `state_dict` is saved and restored. With `has_own_collate`, the
+        examples are copied, as the user's `collate` may modify them. `shares_order` means that the data
+        shards pick their examples from one order, which none may leave.
         """
         self.must_restore_exactly = rank is None or shares_order
         self.micro_batch_size = micro_batch_size or batch_size
@@ -158,11 +155,10 @@ class StreamReader:
         heading for, since a second restore before that point would lose another buffer."""
 
     def __call__(self, task: int | Exchange | CompareStart) -> Any:
-        """Return the examples of the stream's mini-batch number `task`.
+        """Return the examples of mini-batch number `task`, or the `Report` for an `Exchange`.
 
         Returns [] past the end of the stream, and None if the mini-batch was not reached in time, so that the
-        caller must ask again. If `task` is an `Exchange`, the result is a `Report` of the reader's progress
-        instead.
+        caller must ask again.
         """
         if isinstance(task, Exchange):
             return self._exchange(task)
@@ -260,11 +256,7 @@ class StreamReader:
         return StreamExamples()
 
     def _cursor_before(self, number: int) -> Cursor:
-        """Return a cursor from which reading the stream onward reaches mini-batch `number`.
-
-        That is the current cursor, unless there is none or it is already past. A new one starts from a saved
-        state, or at the beginning of that mini-batch's epoch.
-        """
+        """Keep the cursor unless it is past `number`. A new one starts at a snapshot or an epoch."""
         if self._cursor is not None and self._cursor.number <= number:
             return self._cursor
         epoch = bisect_right(self._epoch_starts, number) - 1
@@ -278,10 +270,7 @@ class StreamReader:
         return self._cursor
 
     def _rewind(self) -> None:
-        """Load the stream's first `state_dict` again, so that its next pass does not continue the last one.
-
-        The first call only saves that state.
-        """
+        """Save the first `state_dict`, or load it again, so that a pass does not continue the last."""
         with suppress(Exception):  # a stream without working methods is left to its own `__iter__`
             if self._is_unread:
                 self._is_unread = False
@@ -290,10 +279,7 @@ class StreamReader:
                 self._dataset.load_state_dict(copy.deepcopy(self._first_state))
 
     def _restore_from_snapshot(self, start: int, number: int) -> Cursor | None:
-        """Restore the stream from its latest snapshot between mini-batches `start` and `number`.
-
-        Returns the new cursor, or None if there is no usable snapshot.
-        """
+        """Restore the latest usable snapshot between mini-batches `start` and `number`, if there is one."""
         snapshots = [snapshot for snapshot in (self._given, *self._snapshots) if snapshot is not None]
         usable = [snapshot for snapshot in snapshots if start < snapshot.number and snapshot.end <= number]
         if not self.uses_state or not usable:
@@ -313,11 +299,7 @@ class StreamReader:
         return cursor
 
     def _next(self, cursor: Cursor) -> StreamExamples:
-        """Read the mini-batch at `cursor`.
-
-        The result is empty at the end of an epoch or of the data, and if a restored stream has proved
-        unusable.
-        """
+        """Read a mini-batch. It is empty at an epoch's end, or if a restored stream proves unusable."""
         if self._end is not None and cursor.number >= self._end:
             return StreamExamples()
         epoch = cursor.epoch

@@ -48,10 +48,7 @@ class InexactRestoreError(UnusableStateError):
 
 
 class _Attempt(NamedTuple):
-    """One way to seed the random generators for a streaming dataset's first mini-batch after a restore.
-
-    Several are tried, until the dataset continues with the examples that followed its saved state.
-    """
+    """One of the ways to seed the first mini-batch after a restore, which are tried until one is exact."""
 
     seeded_as: int
     ignores_seeds: bool = False
@@ -126,10 +123,7 @@ def begin_next_pass(dataset: Any, cursor: Cursor) -> StreamExamples:
 
 
 def starts_where_it_stopped(dataset: Any) -> bool:
-    """Whether a new iterator over a stream may continue where the last one stopped.
-
-    That is assumed of every stream with a `state_dict`, except those of Hugging Face, which start over.
-    """
+    """Assume so of every stream with a `state_dict`, except those of Hugging Face, which start over."""
     return has_state(dataset) and not hasattr(dataset, "_ex_iterable")
 
 

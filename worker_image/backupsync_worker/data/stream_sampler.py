@@ -50,11 +50,7 @@ class StreamSampler:
         self._read_in_interval = 0
 
     def add(self, number: int, examples: list[Any], *, begins_epoch: bool) -> None:
-        """Count a mini-batch that was just read from a stream, and add its hash to `samples` if one is due.
-
-        `number` is its index in the stream. Only some are hashed, among them each that begins an epoch. The
-        hashes show whether all workers read the same data.
-        """
+        """Count a mini-batch that was just read, and add its hash to `samples` if one is due."""
         now = self._clock()
         self._adapt_stride(now)
         is_due = self._stride is not None and number % self._stride == 0

@@ -57,20 +57,13 @@ class _SeedCalls:
             self.seeded[name] = _hash_of_state(name)
 
     def after_set_state(self, name: str) -> None:
-        """Forget that a streamed dataset has seeded a global generator, if it has undone that.
-
-        It has if the state that it has just set in the generator of module `name` is the one from before the
-        seed.
-        """
+        """Forget a stream's seed if it has just set the generator back to its state from before."""
         if name in self.seeded and self.seeded[name] == _hash_of_state(name):
             del self.seeded[name]
 
 
 def _hash_of_state(name: str) -> bytes:
-    """Return a hash of the state of Python's or NumPy's global generator, named by its module.
-
-    It leaves out the cached normal variate, which is assigned only after the rest of a state.
-    """
+    """Hash the state without the cached normal variate, which is assigned only after the rest."""
     state = _GET_STATE[name]()
     return hashlib.sha256(
         pickle.dumps(state[1] if name == _PYTHON else (state[1].tobytes(), state[2]))
@@ -117,11 +110,7 @@ class MT19937(np.random.MT19937):
 
     @property
     def state(self) -> Any:
-        """The state of this NumPy bit generator.
-
-        If a streamed dataset calls `np.random.seed` and then assigns the state from before, that seed is
-        forgotten, and does not carry over to the next mini-batch.
-        """
+        """The state. Assigning the one from before a stream's `np.random.seed` makes that seed forgotten."""
         return super().state
 
     @state.setter
@@ -135,10 +124,7 @@ _NUMPY_GENERATOR: Final = MT19937(0)
 
 
 class StreamSeeds:
-    """Carries the global random generators that a streamed dataset has seeded over to the next mini-batch.
-
-    The job would otherwise seed them again for each mini-batch. Their states last until the epoch ends.
-    """
+    """Carries the global generators that a stream has seeded over to each next mini-batch of its pass."""
 
     def __init__(self) -> None:
         self.states: RandomStates = {}

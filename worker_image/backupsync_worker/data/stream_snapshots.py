@@ -41,10 +41,7 @@ class UnusableStateError(Exception):
 
 
 class Snapshot(Struct, frozen=True, kw_only=True):
-    """The saved state of a streamed dataset before mini-batch `number`, from which a worker can continue.
-
-    Checkpoints hold it, so a new field needs a default.
-    """
+    """A stream's state before mini-batch `number`. Checkpoints hold it, so a new field needs a default."""
 
     batching: StreamBatching
     epoch: int
@@ -91,10 +88,7 @@ class SnapshotTaker:
         self._hash_seconds = 0.0
 
     def before(self, cursor: Cursor) -> None:
-        """Begin a snapshot with the `state_dict` of the dataset that `cursor` reads, if one is due.
-
-        Call it before each mini-batch is read.
-        """
+        """Before each read, begin a snapshot if one is due."""
         if self._pending is not None or not cursor.is_in_pass or time.monotonic() < self._due_at:
             return
         self._pending = Snapshot(
@@ -112,11 +106,10 @@ class SnapshotTaker:
         self._due_at = time.monotonic() + self._interval_seconds
 
     def after(self, cursor: Cursor, examples: list[Any]) -> Snapshot | None:
-        """Add the `examples` that `cursor` has just read to the hash of the dataset snapshot in progress.
+        """Hash the `examples` just read, and return the snapshot in progress once it is complete.
 
-        The hash is for checking a restore, and leaves out the first mini-batch. Returns the snapshot once
-        enough examples are hashed, or the epoch ends (no `examples`) after at least one. Otherwise, or if no
-        snapshot is in progress, it returns None.
+        The hash is for checking a restore, and leaves out the first mini-batch. It is complete once enough
+        examples are hashed, or the epoch ends (no `examples`) after at least one.
         """
         pending = self._pending
         if pending is None:
