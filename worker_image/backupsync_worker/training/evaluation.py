@@ -88,10 +88,7 @@ class Evaluator:
 
     @property
     def shares_frozen(self) -> bool:
-        """Whether the evaluation copy shares frozen parameters on a GPU with the training model.
-
-        If so, loading them into the copy, or an `evaluate` that writes them, changes the training model too.
-        """
+        """Whether the copy shares frozen parameters on a GPU, so that writing them affects training too."""
         return bool(self._frozen_on_gpu())
 
     def _frozen_on_gpu(self) -> list[torch.Tensor]:
@@ -99,10 +96,7 @@ class Evaluator:
         return [place.first for place in places if place.role == "frozen" and not place.first.is_cpu]
 
     def _refresh_copy(self) -> list[Pair]:
-        """Copy the model again: training may have changed it, and evaluation may have changed the copy.
-
-        Returns (original, copy) pairs of the objects that the model holds.
-        """
+        """Copy the model again, as either may have changed, and return the (original, copy) pairs."""
         local = self._trained.local
         objects = object_attributes(self._model)
         pairs: list[Pair] = []
@@ -174,13 +168,11 @@ class Evaluator:
         check: Callable[[], None],
         schema: Schema | None = None,
     ) -> Evaluated:
-        """Load the received parameters into the model's copy, and run the program's `evaluate` on it.
+        """Load the sections into the model's copy, and run the program's `evaluate` on it.
 
-        `moving` has the tensors that are sent with every update, and `frozen` the others, if they need
-        loading. Errors other than MemoryError are returned in the result, not raised.
-
-        `check` is called before every submodule's forward and may raise Interrupted. `schema` gives the
-        tensor layout if it has changed since the start.
+        Errors other than MemoryError are returned in the result, not raised. `check` is called before every
+        submodule's forward and may raise Interrupted. `schema` gives the tensor layout if it has changed
+        since the start.
         """
         began = time.monotonic()
         previous_check = _check.set(check)
@@ -210,10 +202,7 @@ class Evaluator:
         return Evaluated(iteration, metrics, time.monotonic() - began, self._report_invalid(problems))
 
     def _report_invalid(self, problems: Mapping[object, str]) -> str | None:
-        """Warn about the invalid metrics of an evaluation.
-
-        Returns an error message if the manifest's `stopWhen` or `best` needs one of them, and otherwise None.
-        """
+        """Warn about invalid metrics, and return an error if `stopWhen` or `best` needs one of them."""
         if not problems:
             return None
         fact = f"{summarize_problems(problems.values())}; the other metrics are recorded"
@@ -231,10 +220,7 @@ def _before_forward(*_: Any) -> None:
 
 
 def _add_hook(module: nn.Module, hook: Callable[..., None]) -> None:
-    """Register a forward pre-hook under the same key in every copy of the model.
-
-    torch.compile guards on the keys. With new keys it would recompile each copy, and fail at the ninth.
-    """
     hooks = module._forward_pre_hooks
     handle = module.register_forward_pre_hook(hook)
+    # torch.compile guards on the keys. With new ones it would recompile each copy, and fail at the ninth.
     hooks[_HOOK_KEY] = hooks.pop(handle.id)

@@ -37,10 +37,7 @@ class _Registration:
             vars(self.module)[table].pop(self.key, None)
 
     def observe(self, *arguments: Any) -> None:
-        """Call a module hook from an earlier evaluation, unless the program has registered it again since.
-
-        Its result is discarded, because it must not change a later evaluation.
-        """
+        """Call an earlier evaluation's hook, unless it was registered again, and discard its result."""
         hooks = vars(self.module)[self.table]
         if not any(key > self.key and _code(hook) is _code(self.hook) for key, hook in hooks.items()):
             self.hook(*arguments)
@@ -59,10 +56,7 @@ class EvaluationHooks:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Install the module hooks of earlier evaluations for the block, and keep any that it registers.
-
-        All are removed from the model afterwards. Use it inside `use_copied_state`.
-        """
+        """Install earlier evaluations' hooks for a block inside `use_copied_state`, and keep new ones."""
         modules = list(self._model.modules())
         members = {id(module): _member_names(module) for module in modules}
         before = _registrations(modules)
@@ -87,10 +81,7 @@ class EvaluationHooks:
                 hook.remove()
 
     def renew_training_hooks(self) -> None:
-        """Replace each hook of the training model that the user's `evaluate` removed and registered again.
-
-        The new hook's handle, which the program now holds, then works in training too.
-        """
+        """Replace the hooks that `evaluate` registered anew, so that their handles work in training too."""
         for old, new in self._renewed:
             old.remove()
             new.install(new.hook)

@@ -62,17 +62,11 @@ _log = logging.getLogger(__name__)
 
 
 class ForwardAbandoned(BaseException):
-    """Interrupts a `Program`'s forward pass that began before all of its parameters had arrived.
-
-    It is raised once the rest of them cannot arrive any more.
-    """
+    """Interrupts a `Program`'s forward pass once the rest of its parameters can no longer arrive."""
 
 
 class _Plan(NamedTuple):
-    """The order in which parameters are loaded during a forward pass.
-
-    It is valid only while the schema, which describes the model's tensors, has the hash `layout`.
-    """
+    """The order in which parameters are loaded during forward, for the schema with the hash `layout`."""
 
     layout: bytes
     slots: list[list[Slot]]
@@ -144,11 +138,7 @@ class ForwardOverlap:
             self._disable("the model uses TorchScript", "use the model without torch.jit")
 
     def try_start(self, iteration: int) -> bool:
-        """Return whether the forward pass of `iteration` can begin before all its parameters are loaded.
-
-        If necessary, it first asks for the parameters to be sent in the order of their use. Raises
-        ConnectionLost.
-        """
+        """Whether forward can begin early. It may first send the order of use to the senders."""
         if self._has_run and has_compiled():
             self._disable("the program uses torch.compile", "run it without torch.compile")
         self._arriving = None
@@ -172,11 +162,7 @@ class ForwardOverlap:
         return self._arriving is not None
 
     def begin(self, task: GradientTask) -> None:
-        """Prepare the model for a forward pass that may begin before all parameters have arrived.
-
-        It loads the parameters that are needed from the start. If forward has to wait for all, it may instead
-        prepare to record the order of their use, or begin a check.
-        """
+        """Load what forward needs from the start, or prepare to record its order of use, or begin a check."""
         self._task = task
         self._guard = None
         self._end_check()
@@ -234,22 +220,14 @@ class ForwardOverlap:
         return self._arriving is None
 
     def guard(self, step: ExitStack) -> None:
-        """Intercept torch calls in a gradient's first forward pass, to load each parameter before its use.
-
-        The interception is entered on the exit stack `step`. Closing that ends it at the latest, and loads
-        all remaining parameters.
-        """
+        """Load each parameter before its use, until `step` is closed, which loads all remaining ones."""
         step.callback(self._finish_pass)
         if self._guard is not None:
             self._interruptible = not self._changes.custom_loop
             step.enter_context(self._guard)
 
     def end_forward(self, step: ExitStack, *, has_loss: bool) -> None:
-        """After a forward pass, stop intercepting torch calls, and load the parameters it has not used.
-
-        This closes `step`, the exit stack that was passed to `guard`. If the pass has recorded the order in
-        which parameters are used, plan the loading order from it. A pass without a loss shows nothing.
-        """
+        """Close the `step` of `guard`, and plan from any recorded order, unless the pass has no loss."""
         guard = self._guard
         check = self.check
         self._guard = None
@@ -293,10 +271,7 @@ class ForwardOverlap:
             self._check_from = next_check(iteration, check.seconds, iteration_seconds)
 
     def _has_view(self, slots: list[Slot]) -> bool:
-        """Whether the program keeps a view of these parameters, which share a storage on the CPU.
-
-        It may be a NumPy array, whose reads cannot wait.
-        """
+        """Whether the program keeps a view of these CPU parameters, such as an array, which cannot wait."""
         first, *others = (tensor for slot in slots for tensor in self._flat.tensors(slot))
         return first.is_cpu and not owns_storage(first, len(others))
 
@@ -366,10 +341,7 @@ class ForwardOverlap:
         return None
 
     def _load(self, count: int) -> bool:
-        """Wait for the first `count` buckets of parameters, and load them into the model.
-
-        Returns False if the work on the mini-batch was given up before they arrived.
-        """
+        """Await and load the first `count` buckets. Return False if the task was given up meanwhile."""
         assert self._plan is not None and self._task is not None
         ahead = min(count + 1, len(self._plan.buckets))  # a GPU copies the next one while it computes
         arrived = self._loaded_buckets >= ahead or self._task.await_parameters(
@@ -413,11 +385,7 @@ class ForwardOverlap:
         self._member.inbox.overlaps = None
 
     def _by_storage(self) -> dict[int, list[Slot]]:
-        """Return the parameters that may be loaded during forward, grouped by their storage's address.
-
-        These are the plain `nn.Parameter`s that only the optimizer changes, and of which the program keeps
-        no view.
-        """
+        """Group what may be loaded late: plain parameters without views, which forward only reads."""
         slots_by_storage: dict[int, list[Slot]] = {}
         for slot in self._trainable():
             parameter = self._flat.parameter(slot.entry.name)
@@ -466,10 +434,7 @@ class ForwardOverlap:
 
 
 def is_worth_overlapping(late_bytes: int, trainable_bytes: int) -> bool:
-    """Whether enough parameters can be loaded during the forward pass for `overlapForward` to pay.
-
-    `late_bytes` is their size, and `trainable_bytes` that of all trainable parameters.
-    """
+    """Whether enough parameters can be loaded during the forward pass for `overlapForward` to pay."""
     return late_bytes > _MIN_LATE_SHARE * trainable_bytes
 
 

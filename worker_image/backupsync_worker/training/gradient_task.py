@@ -54,10 +54,7 @@ JOB_ERRORS = (BackupSyncError, RestartRequired, Abandon, Stopped, ConnectionLost
 
 
 def size_in_mini_batches(spec: JobSpec, assign: Assign) -> float:
-    """Return an assignment's examples divided by `batchSize`.
-
-    That is 1 unless `minBatchSize` or covering for missing workers has changed its size.
-    """
+    """Return an assignment's examples over `batchSize`, which is 1 unless it was resized."""
     if not assign.batches:
         return spec.share_of(assign.ticket)
     ranges = assign.ranges or {}
@@ -152,10 +149,7 @@ class GradientTask:
 
     @property
     def is_share(self) -> bool:
-        """Whether the task has a share of an update's examples instead of one whole mini-batch.
-
-        The aggregator assigns such shares while other workers are missing. A share may have several batches.
-        """
+        """Whether the task has a share of an update, in one or more batches, instead of one mini-batch."""
         return bool(self.assign.batches)
 
     @property
@@ -183,10 +177,7 @@ class GradientTask:
         return self._pushed > 0 or not self.is_first_batch
 
     def begin_next_batch(self) -> bool:
-        """Move on to the task's next mini-batch if the current one is done; return whether it has moved on.
-
-        A task has several only while it takes over the examples of missing workers.
-        """
+        """Move on to a share's next batch if the current one is done, and return whether it has."""
         if self._pushed < self.count or self._is_last_batch:
             return False
         assert self._accumulation is not None
@@ -205,10 +196,7 @@ class GradientTask:
 
     @property
     def count(self) -> int:
-        """The number of this process's micro-batches in the current mini-batch.
-
-        If the worker takes several optimizer steps of its own per update (local SGD), it covers all of them.
-        """
+        """The number of this process's micro-batches in the current mini-batch, over all local steps."""
         return self._training.accumulate * self._steps if self.batches is None else len(self.batches)
 
     @property
@@ -233,29 +221,20 @@ class GradientTask:
 
     @property
     def size(self) -> int:
-        """The number of tensor elements in the mini-batch; 0 if the program loads its data itself.
-
-        If the assignment has more or fewer examples than `batchSize`, the count is scaled to `batchSize`.
-        """
+        """The mini-batch's tensor elements, scaled to `batchSize`; 0 if the program loads its own data."""
         elements = count_elements([batch.data for batch in self.batches or ()])
         return round(elements / self._batch_share)
 
     @property
     def is_short(self) -> bool:
-        """Whether a micro-batch has fewer than `batchSize / accumulate` examples.
-
-        It is False if the aggregator has resized the assignment, under `minBatchSize` or for missing workers.
-        """
+        """Whether a micro-batch is smaller than usual, although the aggregator has not resized it."""
         full_size = self._training.batch_size // self._micro_batches_per_step
         is_full_size = self._batch_share == 1 and not self.is_share
         return is_full_size and any(batch.examples < full_size for batch in self.batches or ())
 
     def announce_start(self) -> None:
-        """With `adaptiveWait`, tell the aggregator that the mini-batch is loaded, and how large it is.
-
-        The aggregator uses this to decide whether to wait for the gradient. Nothing is sent if a straggler
-        simulation adds a pause to this step, so that the pause looks like a stalled loader.
-        """
+        """With `adaptiveWait`, tell the aggregator that the mini-batch is loaded, and how large it is."""
+        # An injected pause must look like a stalled loader, so nothing is sent then.
         is_stalled = self._injected is not None and self._injected.extra_seconds > 0
         if self.estimate is not None and not is_stalled and not self.has_ended:
             with suppress(ConnectionLost):  # the next check notices that
@@ -269,10 +248,7 @@ class GradientTask:
         self._member.send(Progress(self.assign.iteration, self.assign.ticket, remaining=remaining))
 
     def await_parameters(self, arrived: Callable[[], bool]) -> bool:
-        """Receive parameters until `arrived()` is true; return False if the task was given up instead.
-
-        The wait does not count as compute time.
-        """
+        """Receive until `arrived()`, outside the compute time. Return False if the task was given up."""
 
         def receive() -> bool:
             self._member.poll()
@@ -293,10 +269,7 @@ class GradientTask:
         self.await_parameters(lambda: True)
 
     def begin(self, flat: FlatModel) -> None:
-        """Seed the random number generators, and set up gradient accumulation, before the first forward pass.
-
-        `flat` wraps the model whose gradient this task computes.
-        """
+        """Seed the generators and set up the accumulation, before the first forward pass."""
         self._flat = flat
         assert flat.changes is not None
         flat.changes.on_schema_change = self._report_roles
@@ -335,10 +308,7 @@ class GradientTask:
 
     @property
     def _repeatable_in(self) -> int | None:
-        """The current iteration, if a float16 overflow would make the worker recompute the whole mini-batch.
-
-        None means that only the backward pass would be repeated, with a smaller loss scale.
-        """
+        """The iteration, if an overflow repeats the whole mini-batch; None if it repeats only backward."""
         return self.assign.iteration if self._is_program else None
 
     def take(self) -> Any:
@@ -353,18 +323,12 @@ class GradientTask:
         return self.batches[self._taken - 1].data
 
     def leave(self) -> None:
-        """Save the random state when the program leaves its loop in the middle of this gradient.
-
-        `resume` restores it, so that draws in between do not affect the remaining micro-batches.
-        """
+        """Save the random state for `resume`, when the program leaves its loop within this gradient."""
         if not self.has_ended and self.batches is not None:  # with its own data, it may be reshuffling
             self._restore_random_state = save_rng_state()
 
     def resume(self) -> None:
-        """Continue this unfinished gradient after the program has left its training loop and entered another.
-
-        A micro-batch whose data was read, but whose loss was not passed to `push`, is repeated.
-        """
+        """Continue in the program's next loop, repeating a micro-batch that was read but not pushed."""
         self._taken = min(self._taken, self._pushed)
         self._flat.model.zero_grad()  # from a backward between loops; the ticket's gradients are stashed
         if self._restore_random_state is not None:
@@ -373,10 +337,7 @@ class GradientTask:
         self._member.enter("compute")
 
     def check(self) -> None:
-        """Handle the aggregator's messages, and raise Abandon if this gradient is no longer needed.
-
-        It may also raise Stopped, ConnectionLost or errors.Refused.
-        """
+        """Handle messages. Raises Abandon for a needless gradient, Stopped, ConnectionLost or Refused."""
         self._member.check_stop()
         self._member.poll()
         if self._member.inbox.leave is not None or self._member.inbox.is_stale(self.assign):
@@ -387,10 +348,8 @@ class GradientTask:
     ) -> bool:
         """Run backward on one micro-batch's loss; after the last, send the gradient and `logged` values.
 
-        Returns whether the complete gradient was sent. None as the loss leaves the micro-batch out.
-        `weight` is its weight in the mean, such as its token count, or None to weight by examples.
-        `done_with_parameters` means that the program does not read the parameters afterwards, so the
-        aggregator may update them in shared memory.
+        Returns whether the complete gradient was sent. `done_with_parameters` means that the program does not
+        read the parameters afterwards, so the aggregator may update them in shared memory.
         """
         examples, _ = self._micro_batch(self._pushed)
         self._logged = logged
@@ -408,10 +367,7 @@ class GradientTask:
         return self._guarded(lambda: self._push(loss, weight, done_with_parameters))
 
     def is_needed(self) -> bool:
-        """Handle the aggregator's messages, and return whether this gradient is still needed.
-
-        If it is not, as when it would be late, the task is abandoned.
-        """
+        """Handle messages, and abandon the task and return False if its gradient is no longer needed."""
 
         def check() -> bool:
             self.check()
@@ -420,11 +376,7 @@ class GradientTask:
         return self._guarded(check)
 
     def _guarded(self, work: Callable[[], bool]) -> bool:
-        """Run `work` and return its result, or end the task and return False if it has to be given up.
-
-        That happens if the gradient is late, the worker is stopping, or the connection is lost. Other errors
-        are raised again.
-        """
+        """Run `work`, or end the task and return False if it is late, stopped or disconnected."""
         try:
             return work()
         except Abandon:
@@ -476,10 +428,6 @@ class GradientTask:
         return self.batches[index].examples, self.batches[index].weight
 
     def _backward(self, loss: Tensor | None, weight: float | None, *, last: bool) -> None:
-        """Accumulate the gradient of the current micro-batch, which may be the `last` of the task.
-
-        None as the loss leaves it out. `weight` is its weight in the mean, or None to weight by examples.
-        """
         try:
             self._accumulate(loss, weight, last=last)
         except Overflow:
@@ -526,10 +474,7 @@ class GradientTask:
         self.check()
 
     def _quantize(self, begin: int, values: Tensor) -> tuple[Tensor, Callable[[memoryview], None]]:
-        """Quantize the gradient chunk that starts at element `begin` to Int8, on its GPU.
-
-        Returns the encoded bytes, and a function that sends the host's copy of them.
-        """
+        """Return a chunk's Int8 bytes on its GPU, and a function that sends the host's copy of them."""
         messages = self._member.gradient_messages(self.assign, self._flat.schema, begin, begin + len(values))
         payloads = [
             quantize([values[start - begin : stop - begin] for start, stop in message.ranges], message.seed)
@@ -546,10 +491,7 @@ class GradientTask:
         return torch.cat(payloads), send
 
     def _report_roles(self, schema: Schema) -> None:
-        """Send the aggregator `schema`, the new names, shapes and roles (such as frozen) of the tensors.
-
-        It is called after the program has unfrozen, written to or reshaped some of the model's tensors.
-        """
+        """Send the new schema, after the program has unfrozen, written to or reshaped some tensors."""
         known = self._member.inbox.schema or self._flat.first_schema
         names = {entry.name for entry in schema.buffers} - {entry.name for entry in known.buffers}
         added = {
@@ -609,10 +551,7 @@ class GradientTask:
             )
 
     def _example_size(self) -> float | None:
-        """Return the longest example's length with `groupByLength`, or else tensor elements per example.
-
-        The result is None or 0 if that is unknown.
-        """
+        """Return the longest length with `groupByLength`, else elements per example; None or 0 if unknown."""
         if self.source is None or not self.batches:
             return None
         if (length := self.source.greatest_length(self.ticket)) is not None:
@@ -648,10 +587,7 @@ class GradientTask:
         self._give_up(self._abandon_message())
 
     def leave_out(self, why: str) -> None:
-        """Give up the gradient because the program has skipped or cannot use its mini-batch.
-
-        The aggregator is told `why`. If the task had failed, as in backward, its error is cleared.
-        """
+        """Give up a mini-batch that the program has skipped or cannot use, and clear any error."""
         self.phase = TaskPhase.ABANDONED
         self.error = None
         self._member.inbox.allow_reassignment()

@@ -21,20 +21,12 @@ class LocalStepsTask(GradientTask):
     """
 
     def __init__(self, *arguments: Any, optimizer_state: KeptState | None) -> None:
-        """Create the task for one series of local optimizer steps; `arguments` go to `GradientTask`.
-
-        `optimizer_state` is the state that the worker's optimizer keeps between series; None starts it
-        afresh.
-        """
+        """`optimizer_state` is what the optimizer keeps between tasks; None starts it afresh."""
         super().__init__(*arguments)
         self._optimizer_state = optimizer_state
 
     def begin(self, flat: FlatModel) -> None:
-        """Prepare for the worker's local optimizer steps: create the optimizer, and copy the parameters.
-
-        `flat` is the model, with its tensors in flat buffers. The difference from the copy is later sent to
-        the aggregator.
-        """
+        """Create the local optimizer, and copy the parameters, from which the difference is later sent."""
         super().begin(flat)
         kept = self._optimizer_state
         if kept is not None and self._training.autocast == "float16" and self._repeatable_in is not None:
@@ -45,11 +37,7 @@ class LocalStepsTask(GradientTask):
         self._has_weights = False
 
     def take(self) -> Any:
-        """Move the next micro-batch to the device and return it.
-
-        Micro-batches are moved one at a time, because those of all local optimizer steps together may not
-        fit.
-        """
+        """Move only the next micro-batch to the device, since those of all local steps may not fit."""
         return to_device(super().take(), self._flat.device, self._training.loader.pin_memory)
 
     def _push(self, loss: Tensor | None, weight: float | None, done_with_parameters: bool) -> bool:

@@ -31,11 +31,7 @@ class WeightedMean:
     def add(
         self, accumulation: Accumulation, loss: Tensor | None, examples: int, weight: float, last: bool
     ) -> None:
-        """Add one micro-batch's gradient to the mini-batch's weighted mean, by running backward on `loss`.
-
-        The micro-batch has `examples` examples, and `loss` is a mean over `weight` items, such as tokens. It
-        is skipped if `loss` is None or `weight` is 0. `last` means that it ends the mini-batch.
-        """
+        """Add the gradient of `loss`, a mean over `weight` items. None or a weight of 0 skips it."""
         self._first_weight = self._first_weight or weight
         self.total += weight
         if last and self.total:

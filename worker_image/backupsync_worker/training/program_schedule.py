@@ -22,10 +22,7 @@ class ProgramSchedule:
         """What the method last returned without changing a group."""
 
     def values(self, step: Step) -> GroupValues:
-        """Return the settings that the method changes in each group; empty if it changes none.
-
-        Raises ProgramError if it fails, or sets a value with which no optimizer could step.
-        """
+        """Return the settings that the method changes in each group, or raise ProgramError."""
         self._optimizer.reset()
         result = self._call(step)
         changes = self._optimizer.changes()

@@ -40,11 +40,7 @@ class SlownessInjector:
         )
 
     def begin(self, iteration: int, ticket: int, share: float = 1.0) -> InjectedStep | None:
-        """Return the simulated slowness for one gradient; None if the job simulates no stragglers.
-
-        `ticket` is the mini-batch's index, and `share` its size as a multiple of `batchSize`. Kills this
-        process if a rule simulates a crash here.
-        """
+        """Return a gradient's slowness, or kill this process. `share` is its size over `batchSize`."""
         if self._injector is None:
             return None
         step = self._injector.steps(iteration, ticket, self._steps).scaled(share)
@@ -61,11 +57,7 @@ class SlownessInjector:
 def delay_before_backward(
     step: InjectedStep | None, watch: Stopwatch, wait: Callable[[float], None], check: Callable[[], None]
 ) -> None:
-    """Simulate a slow worker: if `step` prescribes a fixed duration, wait until `watch` shows that much.
-
-    `wait(seconds)` waits for a message from the aggregator. `check` is called between waits, and may raise to
-    abandon the step.
-    """
+    """Wait out a fixed duration. `wait` waits for a message, and `check` may abandon the step."""
     if step is not None and step.seconds is not None:
         watch.injected = step.seconds
         _wait_until(step.seconds, step.hog, watch, wait, check)
@@ -74,11 +66,7 @@ def delay_before_backward(
 def delay_after_backward(
     step: InjectedStep | None, watch: Stopwatch, wait: Callable[[float], None], check: Callable[[], None]
 ) -> None:
-    """Simulate a slow worker: wait until the time on `watch` has grown by the slowdown in `step`.
-
-    This does nothing if `step` prescribes a fixed duration instead. `wait(seconds)` waits for a message from
-    the aggregator. `check` is called between waits, and may raise to abandon the step.
-    """
+    """Wait until the time on `watch` has grown by the slowdown, unless the duration is fixed."""
     if step is not None and step.seconds is None:
         due = step.due(watch.elapsed)
         if due > watch.elapsed:

@@ -26,18 +26,11 @@ class FinishEstimate:
         self._guess = 0.0
 
     def is_due(self, forward_passes: int, micro_batches: int) -> bool:
-        """Whether to estimate the gradient's remaining time now, after this many of its forward passes.
-
-        The whole gradient accumulates `micro_batches` forward and backward passes.
-        """
+        """Whether to estimate the gradient's remaining time now, after this many of its forward passes."""
         return forward_passes == math.ceil(micro_batches / _ESTIMATE_AFTER_ONE_IN)
 
     def remaining(self, computed: float, forward_passes: int, micro_batches: int) -> float:
-        """Estimate the seconds until a gradient that accumulates `micro_batches` backward passes is complete.
-
-        `computed` is the compute time so far in seconds, up to the end of forward pass number
-        `forward_passes`.
-        """
+        """Estimate the seconds left, from the `computed` seconds up to the end of these forward passes."""
         self._computed = computed
         total_cost = (1 + _BACKWARD_COST) * micro_batches
         cost_so_far = forward_passes + _BACKWARD_COST * (forward_passes - 1)
@@ -45,9 +38,6 @@ class FinishEstimate:
         return self._guess * median(self._factors or [1.0])
 
     def finished(self, computed: float) -> None:
-        """Calibrate later estimates with the actual time of the gradient that `remaining` last estimated.
-
-        `computed` is that gradient's total compute time in seconds.
-        """
+        """Calibrate later estimates with the total compute time of the gradient last estimated."""
         if self._guess > 0:
             self._factors.append(max(0.0, computed - self._computed) / self._guess)

@@ -100,10 +100,7 @@ class StepRunner:
     # ---- One step
 
     def begin_step(self) -> Iteration | None:
-        """Wait for the next micro-batch, load the parameters for it, and enter autocast.
-
-        Returns the step's iteration, mini-batch and micro-batch numbers, or None once the job has ended.
-        """
+        """Await the next micro-batch, load its parameters and enter autocast. None means the job's end."""
         task = self._task if self._ticket_continues else self._next_task()
         while task is not None and not self._loop.continue_task(task):
             self._send_ready(custom_loop=self._changes.custom_loop)
@@ -127,10 +124,7 @@ class StepRunner:
         return self.step
 
     def batch(self, dataset: Any = None) -> Any:
-        """Return the current step's micro-batch.
-
-        If `dataset` is given, this worker reads this mini-batch and later ones from it.
-        """
+        """Return the step's micro-batch. A given `dataset` is used for later ones too."""
         task = self.current_task("batch")
         self._is_reading = True
         try:
@@ -156,11 +150,7 @@ class StepRunner:
         return self._overlap_check is not None and self._overlap_check.in_extra_pass
 
     def backward(self, loss: Tensor | None, weight: float | Tensor | None = None) -> None:
-        """Run backward on one micro-batch's loss; after a mini-batch's last one, also send the gradient.
-
-        None as the loss leaves the micro-batch out. `weight` is the loss's weight in the mean gradient,
-        in place of its number of examples. A gradient that the aggregator no longer needs is abandoned.
-        """
+        """Run backward, and send the gradient after the last micro-batch. See `Session.push`."""
         task = self.current_task("backward")
         self._logged.flush()
         if task.phase is TaskPhase.SENT:
@@ -212,10 +202,7 @@ class StepRunner:
     # ---- The parts of a step
 
     def _next_task(self) -> GradientTask | None:
-        """Return the task that computes the next gradient; None when the worker is done.
-
-        It resumes an interrupted gradient, or waits until the aggregator assigns a mini-batch.
-        """
+        """Resume an interrupted gradient, or wait for an assignment. None means that the worker is done."""
         self.leave_step()
         if not self._loop.finishing:
             self._changes.check_after_push()  # catches writes between two loops
@@ -254,19 +241,13 @@ class StepRunner:
         task.leave()
 
     def current_task(self, call: str) -> GradientTask:
-        """Return the task that computes the gradient of the current step's mini-batch.
-
-        Outside a step, raise a ProgramError that names `call`, the method that was called.
-        """
+        """Return the step's task, or outside a step raise a ProgramError that names the method `call`."""
         if self.step is None or self._task is None or self.in_extra_pass:
             raise outside_loop_error(call)
         return self._task
 
     def current_iteration(self) -> Iteration | None:
-        """Return the current training step's iteration and batch numbers, or an evaluation's iteration.
-
-        Returns None outside of those, and while data is read.
-        """
+        """Return the step's or evaluation's iteration; None outside of those, and while data is read."""
         if (request := self._loop.evaluating) is not None:
             return Iteration(request.iteration, ticket=-1, epoch=None, progress=request.progress)
         if self._methods is not None and (assign := self._methods.running_for) is not None:
@@ -313,11 +294,7 @@ class StepRunner:
     # ---- Recovery from errors
 
     def give_up_share(self, error: Exception) -> bool:
-        """After `error`, abandon the gradient if it covers examples of missing workers; return True if so.
-
-        Such an assignment (a share) has unusual batch sizes, which may have caused the error. The aggregator
-        then assigns its mini-batches one by one.
-        """
+        """Abandon a share and return True, since its unusual batch sizes may have caused `error`."""
         task = self.current_task("give_up_share")
         if not task.is_share or task.phase not in (TaskPhase.COMPUTING, TaskPhase.FAILED):
             return False
@@ -336,11 +313,7 @@ class StepRunner:
         return task is not None and task.is_short and task.phase in (TaskPhase.COMPUTING, TaskPhase.FAILED)
 
     def leave_out_if_too_short(self, error: Exception, loss_of: Callable[[Any], Any]) -> bool:
-        """Skip an epoch's short last mini-batch if its size has caused `error`; return whether it has.
-
-        To find out, `loss_of` runs on its examples repeated to the full size, and then on the short batch
-        again.
-        """
+        """Skip an epoch's short last mini-batch and return True, if trials of `loss_of` blame its size."""
         task = self.current_task("leave_out_if_too_short")
         if not task.is_short:
             return False
@@ -363,10 +336,7 @@ class StepRunner:
         return True
 
     def _try_step(self, loss_of: Callable[[Any], Any], batch: Any, *, with_backward: bool) -> None:
-        """Run the current step's loss on `batch` as a trial, to see whether that raises.
-
-        It uses the step's random numbers. `with_backward` runs backward too, without adding to the gradient.
-        """
+        """Try the loss on `batch` with the step's random numbers, without adding to the gradient."""
         assert self._restore_random_state is not None
         self._restore_random_state()
         self._member.enter("compute")
@@ -378,10 +348,7 @@ class StepRunner:
 
     @property
     def batch_shapes(self) -> str:
-        """The tensor shapes of the latest micro-batch, for error messages.
-
-        It is empty if the job has not loaded that micro-batch, or if its gradient was sent or given up.
-        """
+        """The shapes of the latest micro-batch for error messages, or "" once its task has ended."""
         task = self._task
         if task is None or task.phase not in (TaskPhase.COMPUTING, TaskPhase.FAILED):
             return ""

@@ -70,17 +70,10 @@ class LeftEarly(Exception):  # noqa: N818 -- what the program did
 
 
 class FinishRequest:
-    """The program's request that the aggregator end the job, as for early stopping.
-
-    The worker sends it again on every new connection and every few seconds.
-    """
+    """The program's request to end the job, which is repeated regularly and on every new connection."""
 
     def __init__(self, member: Membership, iteration: int, why: str, interval_seconds: float) -> None:
-        """Prepare the program's request to end the job successfully, for the reason `why`.
-
-        `iteration` is the newest iteration whose parameters the program has seen. The request is repeated
-        every `interval_seconds`.
-        """
+        """`iteration` is the newest one whose parameters the program has seen."""
         self._member = member
         self._interval_seconds = interval_seconds
         self._message = Finished(iteration, why[:_MAX_REASON_LENGTH] or "the program has finished")
@@ -171,11 +164,7 @@ class WorkerLoop:
 
     @property
     def succeeded(self) -> bool:
-        """Whether the loop ended because training succeeded.
-
-        Of a worker's several processes, only process 0 learns the exact reason. The others go by their exit
-        code.
-        """
+        """Whether the loop ended because training succeeded. A follower knows only its exit code."""
         return self._succeeded or (self._local_rank.process > 0 and self.exit_code is Exit.SUCCESS)
 
     @property
@@ -242,10 +231,7 @@ class WorkerLoop:
         self._dataset = dataset
 
     def _read_lengths(self, dataset: Any) -> Lengths | None:
-        """Return the length of each example for `groupByLength`, or None without that setting.
-
-        For the first dataset, it also records their hash, which the aggregator compares between workers.
-        """
+        """Return the lengths for `groupByLength`, and record the first dataset's hash of them."""
         if self.lengths_of is None:
             return None
         with fork_rng():
@@ -256,11 +242,6 @@ class WorkerLoop:
         return lengths
 
     def _stream_reading(self) -> Reading:
-        """Return how this process reads a sharded stream: "first", "again" or "all".
-
-        It is either the "first" reader of its data shard, or reads it "again" after a replacement or restart.
-        In a `--virtual` run, it reads "all" of the stream.
-        """
         if self._launch.virtual:
             return "all"
         is_first_process = self._launch.attempt == 1 and self._launch.start == 0
@@ -270,10 +251,7 @@ class WorkerLoop:
         self._member.enter("data")
 
     def _compare_stream(self) -> bool:
-        """After a resume, compare the stream's first examples with the checkpoint's; return True if it has.
-
-        The next READY message has the result.
-        """
+        """Compare a resumed stream's start with the checkpoint's for the next READY, and say if it has."""
         saved = self._member.saved_start
         if saved is None or self._batches is None or self._batches.stream is None or self._has_switched:
             return False
@@ -304,10 +282,9 @@ class WorkerLoop:
                 self._member.send(message)
 
     def fetch(self, task: GradientTask, dataset: Any = None) -> None:
-        """Read the task's mini-batch if it is not loaded yet. Raises EndOfData or the dataset's errors.
+        """Read the task's mini-batch if necessary. A given `dataset` is used for later ones too.
 
-        If `dataset` is given, this mini-batch and later ones are read from it. Raises ProgramError if the
-        worker has no dataset at all.
+        Raises EndOfData, the dataset's errors, or ProgramError if the worker has no dataset at all.
         """
         if dataset is not None:
             self.use(dataset)
@@ -336,10 +313,7 @@ class WorkerLoop:
         self._member.enter("compute")
 
     def _note_unapplied(self, batches: Batches, ticket: int) -> None:
-        """Before reading mini-batch number `ticket`, handle earlier ones whose gradients were not applied.
-
-        A sharded stream may repeat them.
-        """
+        """Tell a sharded stream which earlier gradients were not applied, as it may repeat them."""
         if self._spec.aggregation.requeues:
             batches.lost(self._member.unapplied)
         elif ticket in self._member.unapplied:  # it was interrupted or has overflowed, and was not discarded
@@ -405,11 +379,7 @@ class WorkerLoop:
         return None
 
     def _poll(self, began: float) -> GradientTask | None:
-        """Handle one request from the aggregator, or wait briefly for one.
-
-        Returns the task that computes a gradient if a mini-batch is ready to begin, and otherwise None.
-        `began` is the monotonic time at which the worker started to wait for work.
-        """
+        """Handle one request or wait briefly, and return a task if one is ready. The wait `began` earlier."""
         if not self._member.joined:
             self._member.join_again()
         self._member.check_stop()
@@ -437,11 +407,7 @@ class WorkerLoop:
         return None
 
     def _prepare(self, assign: Assign) -> bool:
-        """Load the parameters for an assigned mini-batch, and return whether its forward pass can begin.
-
-        It cannot while parameters that it needs have yet to arrive. Raises LeftEarly if the program has left
-        its training loop.
-        """
+        """Load the parameters and return whether forward can begin, or raise LeftEarly after the loop."""
         if self._left_loop:
             raise LeftEarly
         return self._load(assign.iteration, self.overlap)
@@ -486,10 +452,7 @@ class WorkerLoop:
         )
 
     def _load(self, iteration: int, overlap: ForwardOverlap | None = None) -> bool:
-        """Load the parameters of `iteration` into the model. Returns False if they are incomplete.
-
-        With `overlap`, it also returns True if the forward pass can begin and load them as they arrive.
-        """
+        """Load the parameters, and return whether forward can begin, which `overlap` allows earlier."""
         inbox = self._member.inbox
         schema = self._job_schema()
         if schema.hash != self._flat.schema.hash:
@@ -513,10 +476,7 @@ class WorkerLoop:
         return self._member.inbox.schema or self._flat.first_schema
 
     def _begin(self, assign: Assign) -> GradientTask | None:
-        """Read the assigned mini-batch, prepare the model, and return the task that computes the gradient.
-
-        Returns None if the mini-batch is unreadable or no longer needed, or if the data has ended.
-        """
+        """Return the task, or None if its mini-batch is unreadable, not needed or past the data's end."""
         self._seen_iteration = assign.iteration
         size = size_in_mini_batches(self._spec, assign)
         injected = self._injector.begin(assign.iteration, assign.ticket, size)
@@ -531,11 +491,7 @@ class WorkerLoop:
         return task
 
     def continue_task(self, task: GradientTask) -> bool:
-        """Read the next mini-batch of a gradient that spans several, once the current one is done.
-
-        A gradient spans several while this worker covers for missing workers. Returns False if `task` had to
-        be given up.
-        """
+        """Read a share's next batch once the current one is done. Return False if it was given up."""
         if not task.begin_next_batch() or self._dataset is None:
             return True
         return task.is_needed() and self._read(task)
@@ -598,11 +554,7 @@ class WorkerLoop:
         return True
 
     def before_tolerating(self, error: Exception) -> None:
-        """Give a debugger the `error` of a mini-batch, before the worker carries on despite it.
-
-        Under `backupsync run --debug`, this raises `error`, with a note if the mini-batch is an epoch's short
-        last one. Otherwise it returns, unless the error comes from a breakpoint, which ends the process.
-        """
+        """Under `--debug`, raise a mini-batch's `error`, with a note if it is an epoch's short last one."""
         if DEBUGGING.active and (short := self.short_batch(error)) is not None:
             error.add_note(
                 f"This is an epoch's short last mini-batch, with {short.size} of {short.full_size} examples. "
@@ -611,10 +563,7 @@ class WorkerLoop:
         DEBUGGING.before_tolerating(error)
 
     def short_batch(self, error: Exception) -> ShortBatch | None:
-        """Return the current mini-batch if it is an epoch's short last one, which may have caused `error`.
-
-        Returns None otherwise, and if the job cannot skip such a mini-batch.
-        """
+        """Return the mini-batch if it is an epoch's short last one, and may be skipped for `error`."""
         if self._batches is None:
             return None
         if isinstance(error, (*JOB_ERRORS, *UNRELATED_TO_SIZE)):
@@ -623,10 +572,7 @@ class WorkerLoop:
             return self._batches.read_again_if_short()
 
     def _skip(self, assign: Assign, error: Exception, message: str, position: int | None = None) -> None:
-        """Give an unreadable mini-batch back to the aggregator, with `message` as the reason.
-
-        `error` is only logged, so that a bad example does not kill the worker. `position` is that example's.
-        """
+        """Give an unreadable mini-batch back, and only log `error`, so that it does not kill the worker."""
         _log.warning(
             "mini-batch %d cannot be read: %s",
             batch_index(assign.ticket),
@@ -661,12 +607,7 @@ class WorkerLoop:
         self._member.ready(at_once=True)
 
     def _run_evaluation(self, evaluator: Evaluator, iteration: int, moving: Sequence[Buffer]) -> Evaluated:
-        """Run the program's `evaluate` function, and return the result to send to the aggregator.
-
-        `moving` has the trainable tensors and buffers to evaluate. The evaluation's copy of the model may
-        share its frozen parameters with training. If they may have been changed, they are loaded again before
-        the next gradient.
-        """
+        """Evaluate. Frozen parameters that the copy shares and may have changed are loaded again later."""
         inbox = self._member.inbox
         changes = self._flat.changes
         assert changes is not None
@@ -683,11 +624,7 @@ class WorkerLoop:
         return answer
 
     def _check_evaluation(self, iteration: int) -> None:
-        """Raise Interrupted if the running evaluation of `iteration` must stop.
-
-        That is so if the aggregator has aborted it, the connection is lost, or the worker has to leave the
-        job.
-        """
+        """Raise Interrupted if the evaluation is aborted, or the worker is disconnected or must leave."""
         try:
             self._member.check_stop()
             self._member.poll()
