@@ -86,10 +86,7 @@ class Inbox:
         return self._sections["moving"].iteration
 
     def section(self, name: SectionName, iteration: int) -> Sequence[Buffer] | None:
-        """Return the chunks of one group of tensors for `iteration`, or None if they are incomplete.
-
-        "moving" has those sent with every update, "frozen" those sent once, and "ema" those to evaluate.
-        """
+        """Return a section's chunks for `iteration`, or None if they are incomplete."""
         return self._sections[name].parts_of(iteration)
 
     def arriving(self, iteration: int) -> ArrivingSection | None:
@@ -100,10 +97,7 @@ class Inbox:
         return ArrivingSection({AGGREGATOR: version}, [Piece(AGGREGATOR, 0, version.total)])
 
     def forget(self, name: SectionName) -> None:
-        """Discard the received chunks of the tensors `name`, to free their memory.
-
-        "moving" means those sent with every update, "frozen" those sent once, and "ema" those to evaluate.
-        """
+        """Free the received chunks of a section."""
         self._sections[name].forget()
 
     def frozen(self) -> Sequence[Buffer] | None:
@@ -160,11 +154,7 @@ class Inbox:
         return assign
 
     def is_tried_again(self, verdict: Verdict) -> bool:
-        """Whether the examples of a gradient with this outcome may have to be read again.
-
-        That is so if it was dropped as late. It is also so if it was refused as invalid while this worker was
-        accumulating the mini-batches of missing workers too, since some of those mini-batches are good.
-        """
+        """Whether the gradient was dropped, or was a refused share, some of whose batches are good."""
         return verdict.outcome is Outcome.DROPPED or (
             verdict.outcome is Outcome.REFUSED and self._has_begun_share
         )
@@ -175,17 +165,11 @@ class Inbox:
         self.last_commit_failed = False
 
     def allow_reassignment(self) -> None:
-        """Accept the mini-batch that was begun last if it is assigned again, instead of ignoring the repeat.
-
-        That is needed once the worker has abandoned it, or the aggregator has not accepted its gradient.
-        """
+        """Accept the last mini-batch if it is assigned again, as after it was abandoned or not accepted."""
         self._begun_ticket = None
 
     def is_stale(self, assign: Assign) -> bool:
-        """Return whether to abandon the gradient for `assign`, because its iteration needs no more gradients.
-
-        It is False if the aggregator has asked the worker to finish anyway, to measure its compute time.
-        """
+        """Whether the gradient is too late, and the aggregator does not want it finished for its time."""
         return assign.iteration <= self._stale_iteration and not assign.to_the_end
 
 
@@ -221,10 +205,7 @@ class ShardedInbox(Inbox):
         return iterations.pop() if len(iterations) == 1 else -1
 
     def section(self, name: SectionName, iteration: int) -> Sequence[Buffer] | None:
-        """Return one group of tensors for `iteration`, as chunks from all shards; None if incomplete.
-
-        "moving" has those sent with every update, "frozen" those sent once, and "ema" those to evaluate.
-        """
+        """Return a section's chunks from all shards for `iteration`, or None if they are incomplete."""
         if iteration < 0 or not self._all_sources(name, lambda part: part.iteration == iteration):
             return None
         # A shard that holds only frozen tensors is not among the sources, and may be slower than they are.
@@ -245,10 +226,7 @@ class ShardedInbox(Inbox):
         return chunks
 
     def arriving(self, iteration: int) -> ArrivingSection | None:
-        """Return the parameters of `iteration` as far as they have arrived.
-
-        The result is None until the aggregator and every shard that holds some have begun to send them.
-        """
+        """Return the parameters as far as they have arrived, or None until every sender has begun."""
         if not self._all_sources("moving", lambda part: part.version.iteration == iteration):
             return None
         versions = {index: section.version for index, section in self._parts["moving"].items()}
@@ -257,27 +235,16 @@ class ShardedInbox(Inbox):
         return ArrivingSection(versions | {AGGREGATOR: buffers}, pieces)
 
     def forget(self, name: SectionName) -> None:
-        """Discard what the shards and the aggregator have sent of the tensors `name`, to free its memory.
-
-        "moving" means those sent with every update, "frozen" those sent once, and "ema" those to evaluate.
-        Frozen tensors that did not come from the shards are kept.
-        """
+        """Free what the senders have sent of a section, except frozen tensors that no shard has sent."""
         for section in self._sources(name):
             section.forget()
 
     def frozen(self) -> Sequence[Buffer] | None:
-        """Return the chunks of the frozen parameters, or None if they are incomplete.
-
-        They come from the shards, unless the aggregator has said that the values already in this worker's
-        model equal the job's.
-        """
+        """Return the frozen chunks once complete: the shards', or the worker's own if they are equal."""
         return super().frozen() or self.section("frozen", 0)
 
     def take(self, message: FromAggregator, payload: Buffer | None) -> None:
-        """Record one message from the aggregator, such as an assignment or a list of the shards.
-
-        A new list discards what the shards have sent so far. `payload` has the bytes of a chunk of tensors.
-        """
+        """Record a message. A new list of the shards discards what they have sent so far."""
         if isinstance(message, ShardMoved) and self._parts:
             self.moves.append((message, self._awaits(message.shard)))
             self.ordered = False
@@ -305,10 +272,7 @@ class ShardedInbox(Inbox):
             section.take(message, payload)
 
     def blocking_shards(self) -> list[int]:
-        """Return the shards whose parameters the pending assignment is waiting for.
-
-        The list is empty if there are none, or if the worker may have other work, such as an evaluation.
-        """
+        """Return the shards that the pending assignment waits for; none if there may be other work."""
         if self.assign is None or self.evaluate is not None or self.overlaps is not None:
             return []
         iteration = self.assign.iteration
@@ -319,10 +283,7 @@ class ShardedInbox(Inbox):
         return [index for index, part in parts.items() if not part.version.complete]
 
     def detach(self) -> None:
-        """Discard what the shards have sent, because the worker's connections to them are being replaced.
-
-        The pending mini-batch and evaluation are dropped too, as the aggregator takes them back.
-        """
+        """Discard what the shards have sent, and the pending work, which the aggregator takes back."""
         self._parts = {}
         self._search_order = {}
         self.moves = []
@@ -331,10 +292,9 @@ class ShardedInbox(Inbox):
         self.allow_reassignment()
 
     def _all_sources(self, name: SectionName, holds: Callable[[Section], bool]) -> bool:
-        """Whether `holds` is true of what each shard and the aggregator have sent of the tensors `name`.
+        """Whether there are senders of the section, and `holds` is true of each.
 
-        It is False until the shards are known, or if none holds such tensors. The worker asks after every
-        message, so the shard that failed the previous test is tested first.
+        The worker asks after every message, so the shard that failed the previous test is tested first.
         """
         parts = self._search_order.get(name)
         if not parts:
@@ -358,11 +318,7 @@ class ShardedInbox(Inbox):
         )
 
     def _sources(self, name: SectionName) -> list[Section]:
-        """Return what has arrived of the tensors `name` (such as "frozen") from each shard that holds any.
-
-        Except for "frozen", the model's buffers from the aggregator follow, if it has any. The list is empty
-        until the shards are known, or if none holds such tensors.
-        """
+        """Return a section from each shard that holds any, and then any buffers from the aggregator."""
         parts = self._parts.get(name)
         if not parts:
             return []

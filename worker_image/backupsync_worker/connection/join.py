@@ -109,10 +109,9 @@ class Joiner:
         return self._until_done(lambda: self._attempt(schema, max_payload, check), check)
 
     def fetch_weights(self, check: Callable[[], None]) -> FetchedWeights:
-        """Fetch the job's starting weights, if any, from the aggregator. Raises errors.Refused.
+        """Fetch any starting weights before joining, since loading them may change the model's shapes.
 
-        This happens before the worker joins the job, because loading them may change the model's shapes.
-        `check` is called often, and may raise to cancel.
+        `check` is called often, and may raise to cancel. Raises errors.Refused.
         """
         return self._until_done(lambda: self._fetch(check), check)
 
@@ -131,11 +130,7 @@ class Joiner:
         return self._connector.retry(try_once, check, pause=lambda: self._pause(check))
 
     def hello(self, schema: Schema) -> Hello:
-        """Build the HELLO message, which identifies this worker and, by the hash of `schema`, its model.
-
-        It opens the handshake with the aggregator. On an established connection it serves as a liveness
-        probe.
-        """
+        """Build the HELLO that opens the handshake, and later serves as a liveness probe."""
         launch = self._launch
         return Hello(
             job=launch.uid,
@@ -149,18 +144,12 @@ class Joiner:
         )
 
     def _may_retry(self, error: RefusedError, waited: float) -> bool:
-        """After the aggregator has refused to admit this worker, return whether a retry may help.
-
-        It may in the first seconds, as a worker can connect before the aggregator has been told to expect it.
-        """
+        # A worker can connect before the aggregator has been told to expect it.
         may_be_early = not self._has_joined and waited < self._wire.timeout_seconds
         return error.code == RefusalCode.NOT_A_MEMBER and may_be_early
 
     def connect_to_shard(self, index: int, endpoint: str, max_payload: int) -> Link[ShardToWorker]:
-        """Open a connection to a parameter server shard, which the caller must authenticate and close.
-
-        `max_payload` limits the payload bytes of a received message. `index` is the shard's.
-        """
+        """Open a connection to a shard, which the caller must authenticate and close."""
         address = Address(endpoint, self._connector.server_key, f"shard {index} at {endpoint}")
         # ZeroMQ's own choice goes by a load that lags behind connections that are opened in quick succession.
         io_thread = index % self._io_threads

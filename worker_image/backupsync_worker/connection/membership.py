@@ -120,11 +120,7 @@ class ModelInfo:
         self.frozen_bytes = schema.section_bytes(schema.frozen)
 
     def frozen_by(self, message: Parameters, payload: Buffer | None) -> Buffer | None:
-        """Return the frozen parameters' bytes that the aggregator's `message` stands for.
-
-        They are this worker's own copy if the message says that it equals the job's. Otherwise they are
-        `payload`, and the worker's own copy is released.
-        """
+        """Return the worker's own frozen bytes if `message` confirms them, and else only `payload`."""
         if message.form == "own":
             return self.frozen
         self.frozen = b""
@@ -210,10 +206,7 @@ class Membership:
         self.progress += 1
 
     def fetch_weights(self) -> FetchedWeights:
-        """Fetch the job's starting weights, if any, for the caller to load.
-
-        Raises errors.Refused or Stopped.
-        """
+        """Fetch any starting weights for the caller to load. Raises errors.Refused or Stopped."""
 
         def check() -> None:
             self.progress += 1  # waiting for the aggregator is not a hang
@@ -268,10 +261,7 @@ class Membership:
         self.join(self._model)
 
     def fetch_result_again(self) -> bool:
-        """Ask again for the job's final parameters if they did not arrive; return whether that worked.
-
-        Only the subclass for jobs with shards does so. This default returns False.
-        """
+        """Ask again for final parameters that did not arrive, which works only in a job with shards."""
         return False
 
     def lose(self, why: ConnectionLost) -> None:
@@ -301,22 +291,14 @@ class Membership:
         self._connected().send(message, payload)
 
     def request_order(self, orders: Mapping[int, ParameterOrder]) -> None:
-        """Ask the aggregator to send the parameters in the order in which the forward pass uses them.
-
-        `orders` has the request for each sender of parameters, by its shard index or `AGGREGATOR`. Raises
-        ConnectionLost.
-        """
+        """Ask each sender, by shard index or `AGGREGATOR`, to send the parameters in their order of use."""
         self.inbox.ordered = True
         self.send(orders[AGGREGATOR])
 
     def send_gradient(
         self, assign: Assign, schema: Schema, offset: int, data: memoryview, narrowed: Sequence[range] = ()
     ) -> None:
-        """Send a chunk of the gradient for the mini-batch that the message `assign` gave this worker.
-
-        `data` starts at byte `offset` of the flat gradient, whose tensors `schema` lists. `narrowed` are the
-        ranges of its elements that `Narrowing` has left in bfloat16. Raises ConnectionLost.
-        """
+        """Send the chunk at byte `offset`. `narrowed` are the ranges of its elements that are in bfloat16."""
         item_bytes = schema.gradient_item_bytes(self._wire)
         begin = offset // item_bytes
         end = begin + len(data) // item_bytes
@@ -343,10 +325,7 @@ class Membership:
     def gradient_messages(
         self, assign: Assign, schema: Schema, begin: int, end: int, narrowed: Sequence[range] = ()
     ) -> list[GradientMessage]:
-        """Return the unsent messages for the elements [begin, end) of an assigned mini-batch's flat gradient.
-
-        Each has a `send` function, which takes the encoded values. Raises ConnectionLost.
-        """
+        """Return the unsent messages for the gradient's elements [begin, end)."""
         offset = begin * schema.gradient_item_bytes(self._wire)
         sizes = _piece_sizes(schema, begin, end) if self._wire.packs else ()
         if narrowed:
@@ -357,10 +336,7 @@ class Membership:
         return [GradientMessage(ranges, (self._seed, assign.ticket, offset), partial(self.send, chunk))]
 
     def ready(self, *, at_once: bool = False) -> None:
-        """Ask the aggregator for work (READY), at most once per heartbeat interval unless `at_once`.
-
-        Raises ConnectionLost.
-        """
+        """Ask the aggregator for work (READY), at most once per heartbeat interval unless `at_once`."""
         now = time.monotonic()
         self._send_notices()
         if at_once or (not self._probing and now - self._last_ready >= self._wire.heartbeat_seconds):
@@ -383,10 +359,7 @@ class Membership:
             self._last_ready = now
 
     def notice(self, reason: reasons.Reason, fact: str, remedy: str) -> None:
-        """Log a warning about the user's program, and queue it for the job's status.
-
-        `reason` is the warning's identifier, `fact` says what was observed, and `remedy` suggests a fix.
-        """
+        """Log a warning about the program, and queue it for the job's status."""
         _log.warning("%s: %s; %s", reason, fact, remedy)
         self._pending_warnings.append(Noticed(reason, fact, remedy))
 
@@ -396,10 +369,7 @@ class Membership:
             del self._pending_warnings[0]
 
     def commit(self, commit: Commit, buffers: Buffer | None) -> None:
-        """Send the COMMIT message, which tells the aggregator that a gradient is complete.
-
-        `buffers` are the packed bytes of the model's buffers, which go with it. Raises ConnectionLost.
-        """
+        """Tell the aggregator that a gradient is complete, and send the model's packed `buffers`."""
         self._send_notices()  # one may fail the job, which this gradient could otherwise complete
         if buffers is not None and self._send_buffers_separately(commit, buffers):
             commit = structs.replace(commit, apart=True)
@@ -415,10 +385,7 @@ class Membership:
             self._files_reported = reported + len(new_digests)
 
     def _send_buffers_separately(self, commit: Commit, buffers: Buffer) -> bool:
-        """Send the model's buffers apart from the COMMIT message if that helps; return whether it did.
-
-        They go through shared memory if the gradient did, or in chunks if they are large.
-        """
+        """Send the buffers through shared memory, or in chunks if they are large, or else return False."""
         if commit.written and self._mappings.take_buffers(buffers):
             return True
         if len(buffers) <= self._wire.chunk_bytes:
@@ -429,11 +396,7 @@ class Membership:
         return True
 
     def report_roles(self, assign: Assign, schema: Schema, added: Mapping[str, Buffer]) -> None:
-        """Send the aggregator the model's new tensor list, after the program unfroze, wrote or reshaped some.
-
-        `schema` applies from the gradient of the assigned mini-batch (`assign`) on. `added` has the initial
-        bytes of its new buffers. Raises ConnectionLost.
-        """
+        """Send the `schema` that applies from this gradient on, and the first bytes of `added` buffers."""
         self._mappings.disable_buffers()
         for name, data in added.items():
             for offset, size in chunks(len(data), self._wire.chunk_bytes):
@@ -441,11 +404,7 @@ class Membership:
         self.send(Roles(assign.iteration, assign.ticket, schema.entries))
 
     def ready_after_abandon(self, *, custom_loop: bool) -> None:
-        """After a gradient was given up, ask the aggregator for new work with a READY message.
-
-        That is put off if the script's own training loop (`custom_loop`) may still read the parameters in
-        shared memory. Raises ConnectionLost.
-        """
+        """Ask for new work, unless a custom loop may still read the parameters in shared memory."""
         self._last_ready = 0.0
         if not custom_loop or self._mappings.gradient is None:
             self.ready()
@@ -519,10 +478,7 @@ class Membership:
             self.send(self._joiner.hello(self._model.schema))
 
     def leave_loop(self) -> None:
-        """Disconnect after training has succeeded, and tell the job to wait for the script to end.
-
-        The rest of the script is not checked for hangs, and SIGTERM now kills the process at once.
-        """
+        """Disconnect after success. The job awaits the script, without hang checks, and SIGTERM kills it."""
         self.outside_loop = True
         self._stop.fatal = True
         self.close("the training loop has ended")
@@ -565,10 +521,7 @@ class Membership:
         self.send(InitialDone(digest.digest(), model.batches_per_epoch()))
 
     def _sent_initial(self, size: int) -> None:
-        """A hook that runs after the worker has sent `size` bytes of its initial weights to the aggregator.
-
-        It does nothing here. In a job with shards, a subclass waits so that the chunks do not pile up.
-        """
+        """Called after each chunk of the initial weights, so that a job with shards can wait."""
 
     def _handle_refusal(self, refused: Refused) -> None:
         self.inbox.refused = None
@@ -595,10 +548,7 @@ class Membership:
         WATCHDOG.end()
 
     def _send_heartbeat(self) -> None:
-        """Send the aggregator a heartbeat if one is due.
-
-        Both the training thread and the heartbeat thread call this.
-        """
+        """Send a heartbeat if one is due. Both the training thread and the heartbeat thread call this."""
         link = self._link
         now = time.monotonic()
         if link is None or self._probing or now - self._last_heartbeat < self._wire.heartbeat_seconds:
@@ -627,10 +577,7 @@ def _piece_sizes(schema: Schema, begin: int, end: int) -> tuple[int, ...]:
 
 
 def exit_code(refused: RefusedError) -> Exit:
-    """Return the code with which a worker exits after the aggregator has refused to let it join.
-
-    The code tells the operator or `backupsync run` whether a restart can help.
-    """
+    """Return a refused worker's exit code, which tells the backend whether a restart can help."""
     match refused.code:
         case RefusalCode.NOT_A_MEMBER | RefusalCode.DUPLICATE:
             return Exit.FENCED

@@ -22,10 +22,7 @@ _Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
 
 
 class Version:
-    """The chunks of one iteration's parameters that a worker has received from the aggregator or one shard.
-
-    To save memory, each new chunk frees the matching chunk of the `previous` iteration.
-    """
+    """One sender's chunks of an iteration. Each frees the matching chunk of the `previous` one."""
 
     def __init__(self, iteration: int, total: int, previous: "Version | None" = None) -> None:
         self.iteration = iteration
@@ -52,10 +49,7 @@ class Version:
             self.previous.chunks.pop(offset, None)
 
     def copy(self) -> "Version":
-        """Return a shallow copy of these received parameters, to serve as the next iteration's `previous`.
-
-        The copy's chunks are removed one by one as those of the next iteration arrive.
-        """
+        """Return a shallow copy to serve as the next iteration's `previous`, which loses its chunks."""
         other = Version(self.iteration, self.total)
         other.chunks = dict(self.chunks)
         other.offsets = self.offsets
@@ -70,10 +64,7 @@ class Version:
         return True
 
     def read(self, begin: int, end: int) -> Iterator[memoryview]:
-        """Yield the received parameters' bytes from offset `begin` to `end`, in pieces.
-
-        Bytes that have not arrived are zeros.
-        """
+        """Yield the bytes from `begin` to `end` in pieces, with zeros for those that have not arrived."""
         while begin < end:
             if view := self._rest_of_chunk(begin):
                 yield view[: end - begin]
@@ -85,10 +76,7 @@ class Version:
             begin = gap_end
 
     def _rest_of_chunk(self, begin: int) -> memoryview | None:
-        """Return the received parameters' bytes from offset `begin` to the end of the chunk that holds it.
-
-        The result is None or empty if that chunk has not arrived.
-        """
+        """Return the bytes from `begin` to the end of their chunk; None or empty if it has not arrived."""
         index = bisect_right(self.offsets, begin)
         if index == 0:
             return None
@@ -97,10 +85,7 @@ class Version:
 
 
 class Section:
-    """Reassembles the newest parameters from the chunks that the aggregator or one shard sends a worker.
-
-    The chunks are numbered, or else arrive in the order of their offsets.
-    """
+    """Reassembles one sender's newest parameters from chunks that are numbered, or else arrive in order."""
 
     def __init__(self, expected: int) -> None:
         self.version = Version(-1, expected)
@@ -148,10 +133,7 @@ class Section:
 
 
 class ArrivingSection(ChunkedArray[_Bytes]):
-    """One iteration's parameters as a flat byte array, which can be read while they still arrive.
-
-    `pieces` say which sender has each range. Bytes that have not arrived read as zeros.
-    """
+    """An iteration's parameters as a flat array, in which bytes that have not arrived read as zeros."""
 
     def __init__(self, versions: Mapping[int, Version], pieces: Sequence[Piece]) -> None:
         super().__init__(())

@@ -27,17 +27,10 @@ class ShardConnectionLost(ConnectionLost):
 
 
 class ShardConnections:
-    """A worker's connections to the parameter server shards, one to each.
-
-    `number` is the ID that the aggregator has given to this set of connections.
-    """
+    """A worker's connections to the shards. `number` is the aggregator's ID for this set of them."""
 
     def __init__(self, number: int, key: bytes, patience: float) -> None:
-        """Start with no connections to the parameter server shards.
-
-        `number` is the aggregator's ID for this set of connections, and `key` the job's shared secret. A
-        failed connection is reported only after `patience` seconds, as another shard may take over meanwhile.
-        """
+        """A failure is reported only after `patience` seconds, as another shard may take over meanwhile."""
         self.number = number
         self.links: dict[int, Link[shard.ShardToWorker]] = {}
         self.opened_at = 0.0
@@ -58,10 +51,7 @@ class ShardConnections:
         the error."""
 
     def attach(self, index: int, link: Link[shard.ShardToWorker], shard_nonce: bytes) -> None:
-        """Use `link` as the connection to shard `index`, in place of any earlier one, and authenticate.
-
-        `shard_nonce` is the shard's random challenge, which the worker signs with the job's key.
-        """
+        """Replace the link to a shard, and authenticate by signing its challenge with the job's key."""
         if (old := self.links.get(index)) is not None:
             link.sent_bytes = old.sent_bytes
             link.received_bytes = old.received_bytes
@@ -89,10 +79,7 @@ class ShardConnections:
             self.fail(index, str(error))
 
     def receive(self, seconds: float = 0.0) -> list[tuple[int, Parameters, Buffer]]:
-        """Return the chunks of parameters that have arrived, each as (shard, message, payload).
-
-        It waits up to `seconds` for the first. Raises ShardConnectionLost.
-        """
+        """Wait up to `seconds` for chunks, each as (shard, message, payload). Raises ShardConnectionLost."""
         parameters = []
         for index in self._poll_shards(seconds):
             try:
@@ -112,10 +99,7 @@ class ShardConnections:
         return parameters
 
     def _poll_shards(self, seconds: float) -> set[int]:
-        """Poll for up to `seconds`, and return the shards that have a message or have disconnected.
-
-        Between the chunks of a gradient it polls only now and then, and otherwise returns an empty set.
-        """
+        """Return the shards with a message or a disconnection. Between gradient chunks it rarely polls."""
         now = time.monotonic()
         can_wait = self._has_sent_chunk and now - self._polled_at < _POLL_SECONDS
         self._has_sent_chunk = False
@@ -139,10 +123,7 @@ class ShardConnections:
                 self._poller.unregister(socket)
 
     def _check(self, index: int, message: shard.ShardToWorker) -> None:
-        """Verify that a shard's first message proves the job's key, and stop polling it after LEAVE.
-
-        Raises ConnectionLost if the proof is missing, or if the shard refuses this worker.
-        """
+        """Raise ConnectionLost if a shard refuses or does not prove the key. Stop polling after LEAVE."""
         if isinstance(message, Refused):
             raise ConnectionLost(f"shard {index} refused this worker: {message.detail}")
         expected = self.unproven.pop(index, None)

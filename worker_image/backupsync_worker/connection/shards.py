@@ -79,11 +79,7 @@ class ShardsUnreachable(BackupSyncError):  # noqa: N818 -- a state, not a fault
 
 
 class ShardedMembership(Membership):
-    """A worker's connections in a job whose parameter server is split into several processes, the shards.
-
-    The worker sends gradients to the shards, and gets parameters from them. The aggregator still assigns the
-    mini-batches, and is told when a gradient is complete (COMMIT). The worker asks for no work until it is
-    connected to the shards.
+    """A worker's connections in a job with shards. It asks for no work until it is connected to them.
 
     `Session` creates it, and only the training thread uses the connections to the shards.
     """
@@ -117,11 +113,7 @@ class ShardedMembership(Membership):
         return ShardedInbox(epoch, model.schema)
 
     def _sent_initial(self, size: int) -> None:
-        """Count `size` sent bytes of the initial weights, and wait for the aggregator after every 8 MiB.
-
-        Without these waits, the chunks would pile up in the aggregator's memory before it writes them to
-        disk.
-        """
+        """Wait regularly, or the chunks would pile up in the aggregator's memory before it writes them."""
         self._unconfirmed_bytes += size
         if self._unconfirmed_bytes < _UPLOAD_WINDOW_BYTES:
             return
@@ -135,20 +127,14 @@ class ShardedMembership(Membership):
             self.poll()
 
     def ready(self, *, at_once: bool = False) -> None:
-        """Ask the aggregator for work (READY), unless the worker is still connecting to the shards.
-
-        It asks at most once per heartbeat interval unless `at_once`. Raises ConnectionLost.
-        """
+        """Ask for work, unless the worker is still connecting to the shards."""
         if self._detached or (self._shards is not None and self._shards.unproven):
             self._last_ready = 0.0
         else:
             super().ready(at_once=at_once)
 
     def request_order(self, orders: Mapping[int, ParameterOrder]) -> None:
-        """Tell the shards in which order to send the parameters; `orders` is keyed by shard index.
-
-        The aggregator needs no order, as it sends only the model's buffers.
-        """
+        """Send the shards their orders. The aggregator needs none, as it sends only the buffers."""
         if self._shards is not None:
             self.inbox.ordered = True
             for index in orders.keys() & self._shards.links.keys():
@@ -157,10 +143,7 @@ class ShardedMembership(Membership):
     def gradient_messages(
         self, assign: Assign, schema: Schema, begin: int, end: int, narrowed: Sequence[range] = ()
     ) -> list[GradientMessage]:
-        """Return a message for each shard that holds any of the gradient's elements [begin, end).
-
-        Raises ConnectionLost.
-        """
+        """Return a message for each shard that holds any of the gradient's elements [begin, end)."""
         if self._shards is None or isinstance(assign.serial, UnsetType):
             raise ConnectionLost(_NO_SHARDS)
         offset = begin * schema.gradient_item_bytes(self._wire)
@@ -183,11 +166,9 @@ class ShardedMembership(Membership):
         self._shards.send(index, chunk, payload)
 
     def _split(self, schema: Schema, begin: int, end: int) -> tuple[Partition, dict[int, GradientPart]]:
-        """Divide the flat gradient's elements [begin, end) among the shards.
+        """Divide the gradient's elements [begin, end) among the shards.
 
-        Returns how the model's tensors, which `schema` describes, are partitioned among the shards, and each
-        shard's part of the elements by its index. `schema` may be newer than the job's, just after the
-        program has unfrozen or written a tensor.
+        `schema` may be newer than the job's, just after the program has unfrozen or written a tensor.
         """
         partition = self._gradient_layout
         job_partition = self.inbox.partition
@@ -216,18 +197,15 @@ class ShardedMembership(Membership):
             self._report_unreachable(shards.number, why)
 
     def close(self, reason: str) -> None:
-        """Send the aggregator GOODBYE with the `reason` for leaving, if connected; release all resources.
-
-        The sockets to the shards then linger briefly, as they may still be sending the last gradient.
-        """
+        """Leave the job. The shards' sockets linger briefly, as they may still be sending a gradient."""
         self._close_shards(GOODBYE_SECONDS if self.joined else 0.0)
         super().close(reason)
 
     def _report_unreachable(self, connection: int, why: ShardConnectionLost) -> None:
         """Tell the aggregator that a shard is unreachable, so that it arranges new connections.
 
-        `connection` is the number that the aggregator gave to the failed set of connections. It pauses first
-        if the previous connections failed too, and raises ShardsUnreachable if they have failed for too long.
+        It pauses first if the previous connections failed too, and raises ShardsUnreachable if they have
+        failed for too long.
         """
         self._detached = True
         self.inbox.detach()
@@ -305,11 +283,7 @@ class ShardedMembership(Membership):
         super().wait(seconds)
 
     def _watched_sockets(self, shards: ShardConnections) -> "dict[zmq.Socket[bytes], int]":
-        """Return the shards' sockets on which a message should wake the worker, each with its shard.
-
-        With many shards, these are a few that it is waiting for. The others are read after the wait, which is
-        short (at most `SLICE` seconds).
-        """
+        """With many shards, watch only a few awaited ones. The others are read within `SLICE` seconds."""
         if len(shards.links) <= _WATCHED_SHARDS:
             return shards.sockets
         blocking = self.inbox.blocking_shards()[:_WATCHED_SHARDS]
@@ -333,10 +307,7 @@ class ShardedMembership(Membership):
             self.inbox.take_from_shard(index, message, payload)
 
     def _receive_result(self, shards: ShardConnections, leave: Leave) -> None:
-        """Wait for the final parameters from the shards, once the aggregator has told the worker to leave.
-
-        There is no wait unless its message, `leave`, announces a result.
-        """
+        """Wait for the final parameters from the shards, if `leave` announces a result."""
         last_received_at = time.monotonic()
         report_at = last_received_at + _SLOW_RESULT_SECONDS
         with suppress(ConnectionLost):
@@ -355,10 +326,7 @@ class ShardedMembership(Membership):
         self._close_shards()
 
     def fetch_result_again(self) -> bool:
-        """Rejoin the finished job to get its final parameters; return whether the aggregator has answered.
-
-        A job that has succeeded sends them to every worker that joins.
-        """
+        """Rejoin the finished job, which sends its final parameters. Return whether it has answered."""
         self.lose(ConnectionLost("a shard did not send its part of the final parameters"))
         self._deadline = time.monotonic() + 2 * self._wire.timeout_seconds
         try:

@@ -20,11 +20,7 @@ class SharedMemoryMappings:
     """Shared memory of an aggregator on this host, for writing gradients and reading parameters."""
 
     def __init__(self, gradient: Region | None, buffers: tuple[int, int] = (0, 0)) -> None:
-        """Map `gradient`, the aggregator's shared memory for this worker's gradients, if possible.
-
-        With None, gradients go over the socket. `buffers` has the start and end offset, in bytes, of the
-        model's buffers in that memory.
-        """
+        """Map the gradient's shared memory if possible. `buffers` is the byte range of the buffers."""
         self._buffers = buffers
         self.gradient: mmap.mmap | None = None
         """The shared memory that gradients are written to, or None if they must be sent over the socket."""
@@ -42,10 +38,7 @@ class SharedMemoryMappings:
                 )
 
     def take_buffers(self, buffers: Buffer) -> bool:
-        """Write the model's buffers into the gradient's shared memory, and return whether that was possible.
-
-        It is not if that memory is not mapped, or has no room for them after the gradient.
-        """
+        """Write the buffers after the gradient, or return False if its memory is unmapped or has no room."""
         begin, end = self._buffers
         if self.gradient is None or len(self.gradient) < end:
             return False
@@ -57,10 +50,7 @@ class SharedMemoryMappings:
         self._buffers = 0, sys.maxsize
 
     def parameters(self, region: Region) -> ReadOnlyMapping:
-        """Return a read-only mapping of the aggregator's shared memory `region`, which holds parameters.
-
-        Raises OSError.
-        """
+        """Map the aggregator's shared parameters read-only, or raise OSError."""
         if region.number in self._parameters:
             _, mapping = self._parameters[region.number]
         else:

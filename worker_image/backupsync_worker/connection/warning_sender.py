@@ -50,11 +50,7 @@ class NoteSender:
         self._job = (launch, spec)
 
     def send(self, reason: reasons.Reason, fact: str, remedy: str, *, until_joined: bool = False) -> None:
-        """Queue a warning for the aggregator, which a background thread sends.
-
-        `reason` is the warning's short name, `fact` says what is wrong, and `remedy` how to fix it. With
-        `until_joined`, the job reports it only while no worker has joined.
-        """
+        """Queue a warning. With `until_joined`, the job reports it only while no worker has joined."""
         if self._job is None:
             return
         fact = fact[:_MAX_TEXT_LENGTH]
@@ -88,11 +84,7 @@ class NoteSender:
 
 
 def _deliver(note: Note, launch: WorkerLaunch, spec: JobSpec, turn: int) -> None:
-    """Send one warning over a new connection, unless the aggregator refuses this worker.
-
-    `turn`, the number of failed tries, selects one of the addresses that the aggregator's host name resolves
-    to. Raises ConnectionLost.
-    """
+    """Send a warning over a new connection. `turn` selects one of the aggregator's addresses."""
     key = launch.key()
     wire = spec.aggregation.wire
     server_key = curve_key(key) if spec.security.encryption == "Curve" else None
