@@ -108,10 +108,7 @@ def load_model(
 
 
 def _read_spec(manifest: Path, settings: Mapping[str, Any]) -> JobSpec:
-    """Load a manifest, override the fields in `settings`, and return its spec.
-
-    Raises BackupSyncError if the manifest is invalid or names no `Program`.
-    """
+    """Return the spec with `settings`. Raises BackupSyncError if it is invalid or names no `Program`."""
     overrides = tuple(
         Override.of(field, os.fspath(value) if isinstance(value, os.PathLike) else value)
         for field, value in settings.items()
@@ -210,10 +207,7 @@ def _fresh_imports(program: ProgramSpec, directory: Path) -> Iterator[None]:
 
 
 def _shadows(name: str, module: ModuleType, directory: Path) -> bool:
-    """Whether `module`, imported as `name`, is the user's code and hides a module in `directory`.
-
-    It does so if `directory` has a top-level module or package of the same name.
-    """
+    """Whether `module` is the user's code, and hides a top-level one of that name in `directory`."""
     package = name.partition(".")[0]
     if package == "__main__" or package.startswith("backupsync"):
         return False
@@ -278,10 +272,7 @@ def _require_fit(file: Path, places: Collection[TensorRef], tensors: Mapping[str
 
 
 def _misfit(place: TensorRef, tensors: Mapping[str, Tensor]) -> str:
-    """Say why a file's `tensors` have no usable value for the model's tensor `place`.
-
-    Returns "" if they have one.
-    """
+    """Say why a file's `tensors` have no usable value for `place`, or return ""."""
     names = [name for name in place.names if name in tensors]
     if not names:
         return f"the file lacks {place.names[0]}"
@@ -295,10 +286,7 @@ def _misfit(place: TensorRef, tensors: Mapping[str, Tensor]) -> str:
 
 
 def _copy(value: Tensor, place: TensorRef) -> None:
-    """Write `value` into one of the model's tensors (`place`), as a worker does during training.
-
-    This bypasses `load_state_dict`, whose hooks may expect the value in another form.
-    """
+    """Write as a worker does, since the hooks of `load_state_dict` may expect another form."""
     target = place.tensors()[0]
     if place.role == "buffer" and (value.shape, value.dtype) != (target.shape, target.dtype):
         replacement = value.to(target.device, copy=True)

@@ -168,10 +168,7 @@ def build_dataset(program: Program) -> Any:
 
 
 def example_lengths(program: Program, dataset: Any) -> Iterable[float]:
-    """Return the length of each example of the dataset, by calling the program's `lengths` method.
-
-    Raises ProgramError if the program has no such method.
-    """
+    """Call the program's `lengths`, or raise ProgramError if it has none."""
     lengths_of = getattr(program, "lengths", None)
     if not callable(lengths_of):
         raise ProgramError(

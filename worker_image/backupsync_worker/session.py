@@ -492,10 +492,7 @@ class Session:
         return local_parameter_names(model, random_paths, fetched.header) if is_local else []
 
     def _limit_empty_loops(self) -> None:
-        """Count the loops over the session after the job has ended, and raise SystemExit after too many.
-
-        An outer loop such as `while step < 100` would otherwise never end if the job had fewer steps.
-        """
+        """Exit after too many loops past the job's end, as `while step < 100` might otherwise never end."""
         if self.exit_code is None:
             return
         self._empty_loops += 1

@@ -425,7 +425,7 @@ class Reporter:
         self.timer.end(phase, then)
 
     def _end_other(self) -> None:
-        # A refused request to skip has emptied the GPU's queue, so its idle time says nothing of its speed.
+        # Asking for a skip has emptied the GPU's queue, so idle time says nothing about this rank's speed.
         self.timer.end("waiting" if self._waited_for_gpu else "other")
 
     def _end_wait(self, place: Literal["other", "buffers", "forward"], name: str) -> None:

@@ -153,7 +153,11 @@ def _processes_per_worker(world: int, options: Options) -> int:
 
 
 def _default_processes_per_worker(world: int, backups: int) -> int:
-    """A node is a worker if there are several with equally many ranks. Otherwise each rank is one."""
+    """Return how many of the `world` ranks form one worker by default: those of one node, or else 1.
+
+    A node is a worker if there are several with equally many ranks. Outside torchrun, there must also be more
+    nodes than backup workers (`backups`).
+    """
     local_world = int(os.environ.get("LOCAL_WORLD_SIZE") or _ranks_per_slurm_node(world))
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or world // local_world)
     if nodes <= 1 or local_world * nodes != world:

@@ -254,8 +254,7 @@ class Supervisor:
 
     def _forget_failure(self) -> None:
         if termination_message.SAVE_FAILED not in self._state.message:
-            # The operator may already expect the next attempt's result, and would take the old failure for
-            # it.
+            # The operator would mistake the old failure for the result of the next attempt.
             self._state = structs.replace(self._state, exit_code=None, message="")
 
 

@@ -113,7 +113,7 @@ class HostTimes:
         self.out_of_data |= self.loading.was_read_before(id(dataset))
 
     def _own_clock(self) -> float:
-        """A clock for data loaders, which stands still in collectives and in collections between passes."""
+        """A clock that stands still in collectives, and in garbage collections between passes."""
         return time.monotonic() - self._gc["other"] - self.waited
 
     def complete(self, done: Done) -> Done:

@@ -93,7 +93,11 @@ class UnseenBackwardObserver:
             self._reporter.connection.warn(observation_failed("iterations", error))
 
     def _record_step(self, optimizer: Optimizer) -> bool:
-        """Whether this step ends an iteration. Only one optimizer's do, once any ranks have communicated."""
+        """Note a call of `optimizer.step()`, and return whether it ends an iteration.
+
+        Only one optimizer's steps do, and only if the rank has communicated since its previous step or is the
+        only rank.
+        """
         is_captured = _uses_gpu() and torch.cuda.is_current_stream_capturing()
         if is_captured or is_inside_backward() or not dist.is_initialized():
             return False
