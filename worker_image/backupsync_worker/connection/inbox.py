@@ -45,17 +45,14 @@ class Inbox:
         self.schema: Schema | None = None
         """The job's tensor layout, if it has changed since the model was built; otherwise None."""
         self._begun_ticket: tuple[int, int] | None = None
-        """The iteration and mini-batch index of the assignment that the worker began last, so that a repeat
-        of it is ignored. None if any assignment is accepted."""
+        """The iteration and ticket of the assignment that was begun last, whose repeat is ignored."""
         self._has_begun_share = False
         self._stale_iteration = -1
         """The newest iteration for which the aggregator has said that it needs no more gradients, or -1."""
         self.assign: Assign | None = None
-        """The aggregator's latest assignment of a mini-batch and an iteration to compute a gradient for. None
-        if there is none that the worker has yet to begin."""
+        """The latest assignment, until the worker begins it."""
         self.overlaps: int | None = None
-        """The iteration whose forward pass has begun while its parameters are still arriving; None at other
-        times."""
+        """The iteration whose forward pass has begun while its parameters are still arriving."""
         self.evaluate: Evaluate | None = None
         self.aborted = -1
         """The newest iteration whose evaluation the aggregator has cancelled; -1 if it has cancelled none
@@ -64,16 +61,13 @@ class Inbox:
         self.refused: Refused | None = None
         self.verdicts: list[Verdict] = []
         self._committed: tuple[int, int] | None = None
-        """The iteration and mini-batch index of the sent gradient that the aggregator has yet to accept, drop
-        or refuse; None if there is none."""
+        """The iteration and ticket of the sent gradient that still awaits its verdict."""
         self.last_commit_failed = False
-        """Whether the aggregator has dropped or refused the last gradient that this worker sent; False while
-        that is unknown."""
+        """Whether the last gradient is known to have been dropped or refused."""
 
     def _expect(self, moving_bytes: int, frozen_bytes: int) -> None:
         self.ordered = False
-        """Whether the aggregator or the shards were told to send the parameters in the order in which the
-        forward pass uses them."""
+        """Whether the senders were told to send the parameters in their order of use."""
         self._sections = {
             "moving": Section(moving_bytes),
             "frozen": Section(frozen_bytes),
@@ -183,15 +177,13 @@ class ShardedInbox(Inbox):
         super().__init__(epoch, 0, 0)
         self._first_schema = schema
         self.new_shards: Shards | None = None
-        """The aggregator's latest list of shards, until the worker has opened connections to them; otherwise
-        None."""
+        """The latest list of shards, until the worker has connected to them."""
         self.moves: list[tuple[ShardMoved, bool]] = []
         """Notices that another shard has taken over a part of the parameters, to which the worker has yet to
         connect. Each comes with whether the worker was still waiting for that part."""
         self.partition: Partition | None = None
         self._parts: dict[SectionName, dict[int, Section]] = {}
-        """For each group of tensors ("moving", "frozen" or "ema"), what has arrived from each shard that
-        holds any of it, by shard index."""
+        """For each section, what has arrived from each shard that holds any of it."""
         self._search_order: dict[SectionName, deque[Section]] = {}
         """For each group of tensors, what has arrived from each shard, in the order in which `_all_sources`
         tests these. The one that failed the last test comes first, which makes a repeated test cheap."""

@@ -56,8 +56,7 @@ class FetchedWeights(NamedTuple):
 
     header: WeightsHeader
     data: list[bytearray]
-    """The raw bytes of each tensor of the job's starting weights, in the order in which `header` lists
-    them."""
+    """The raw bytes of each tensor, in the order of `header`."""
 
 
 def _count_io_threads(shards: int) -> int:
@@ -81,8 +80,7 @@ class Joiner:
         self._backoff_seconds = _FIRST_PAUSE_SECONDS
         self._has_joined = False
         self.device = ""
-        """A description of the devices that hold the model, such as `cuda:0 (NVIDIA L4)`, for the job's
-        status."""
+        """The model's devices for the job's status, such as `cuda:0 (NVIDIA L4)`."""
         self._io_threads = _count_io_threads(spec.aggregation.shard_replicas)
         key = launch.key()  # may raise, so before there is a context to close
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context(self._io_threads)

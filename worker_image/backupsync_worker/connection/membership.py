@@ -114,8 +114,7 @@ class ModelInfo:
         self.batches_per_epoch = batches_per_epoch
         self.dataset_length = dataset_length
         self.mobility = mobility
-        """A function that tells whether the worker can take over other workers' data shards: "movable", or
-        the reason why not. It returns None unless the data is a sharded stream."""
+        """Returns `Batches.mobility`."""
         self.moving_bytes = schema.section_bytes(schema.moving)
         self.frozen_bytes = schema.section_bytes(schema.frozen)
 
@@ -149,8 +148,7 @@ class Membership:
         self._trained = False
         """Whether the model may no longer have its initial weights."""
         self._files_reported = 0
-        """How many hashes of the program's files were sent on this connection, for comparison between
-        workers."""
+        """How many hashes of the program's files were sent on this connection."""
         self._silence = SilenceTimer()
         """How long the worker has waited since the aggregator's last message."""
         self.saved_start: StreamStart | None = None
@@ -164,8 +162,7 @@ class Membership:
         self._pending_warnings: list[Noticed] = []
         """Warnings about the user's program that have yet to be sent to the aggregator."""
         self.outside_loop = False
-        """Whether the user's script has left its training loop, and has not requested another mini-batch
-        since."""
+        """Whether the script has left its training loop, and has not asked for a mini-batch since."""
         self.progress = 0
         """A counter that rises whenever the training thread makes progress. Heartbeats carry it, so that a
         hang shows."""
@@ -173,14 +170,11 @@ class Membership:
         """How many times this worker has joined the aggregator. It identifies the current connection, since
         state from an earlier one is invalid."""
         self._counted_bytes = (0, 0)
-        """The bytes (sent, received) on this connection that were already added to the Prometheus
-        counters."""
+        """The bytes (sent, received) on this connection that the metrics already count."""
         self.began_at = (0, 0)
-        """The aggregator's incarnation (a number that each of its replacements raises) and the job's
-        iteration, both as of when this worker last joined."""
+        """The aggregator's epoch and the job's iteration when this worker last joined."""
         self.unapplied: deque[int] = deque(maxlen=8)
-        """The indices of recent mini-batches whose gradients were abandoned, dropped or otherwise not
-        applied, so that their examples may have to be read again."""
+        """Recent tickets whose gradients were not applied, so that they may have to be read again."""
         self.inbox = Inbox(0, 0, 0)
         self._mappings = SharedMemoryMappings(None)
         self._can_map = True

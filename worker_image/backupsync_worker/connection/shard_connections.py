@@ -47,8 +47,7 @@ class ShardConnections:
         self._has_sent_chunk = False
         """Whether a chunk of a gradient was sent since the last `receive`."""
         self._failures: dict[int, tuple[float, str]] = {}
-        """For each shard whose connection has failed: the monotonic time at which `receive` reports that, and
-        the error."""
+        """For each failed connection, the monotonic time at which `receive` reports it, and the error."""
 
     def attach(self, index: int, link: Link[shard.ShardToWorker], shard_nonce: bytes) -> None:
         """Replace the link to a shard, and authenticate by signing its challenge with the job's key."""

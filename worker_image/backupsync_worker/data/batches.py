@@ -151,8 +151,7 @@ class Batches:
         self._balanced = balanced
         self._step_size = batch_size
         self._batch_size = batch_size * steps
-        """The examples of one ticket, the unit of work that a worker is assigned: `batch_size` times the
-        number of local optimizer steps."""
+        """The examples of one ticket, over all local steps."""
         self._micro_batch_size = max(1, batch_size // (micro_batches * local_rank.processes))
         self._progress = progress
         self._notice = notice
@@ -205,8 +204,7 @@ class Batches:
         by passing whole micro-batches to the dataset's `__getitems__`. None until a trial read has decided
         that."""
         self._unreadable: set[int] = set()
-        """The tickets (mini-batch indices) whose examples could not be read, since the last successful
-        read."""
+        """The tickets that could not be read since the last successful read."""
         self._order = EpochOrder(self._length or 0, seed)
         self._lengths = lengths
         self._grouping: LengthGrouping | None = None

@@ -44,8 +44,7 @@ class Collator:
     between updates passes the examples of all of them at once, and each step's are split into micro-batches.
     None means that all examples form one mini-batch."""
     local_rank: LocalRank = SINGLE_PROCESS
-    """This process's index among its worker's processes, and their number. Each of them collates only its own
-    micro-batches."""
+    """Each of the worker's processes collates only its own micro-batches."""
 
     def __call__(self, ticket: int, blocks: Sequence[Any]) -> list[Collated] | None:
         """Split the examples into micro-batches and collate each, or raise ProgramError if torch cannot.

@@ -37,8 +37,7 @@ class DataSource(NamedTuple):
 
     dataset: Any
     stream: Any
-    """The streaming dataset that the worker reads, or its own data shard of it; None for a map-style
-    dataset."""
+    """The stream or data shard that the worker reads; None for a map-style dataset."""
     shard: DataShard | None
     """The index and total of this worker's own data shard; None unless the data is a sharded stream."""
     local_rank: LocalRank

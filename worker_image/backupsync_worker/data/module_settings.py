@@ -44,8 +44,7 @@ class _Variables(NamedTuple):
     """The class that holds the variables, or the name of the module that does."""
     values: dict[str, Any]
     unsent: list[str]
-    """The names of a module's or class's variables that cannot be pickled, and so are not sent to a loader
-    process."""
+    """The variables that cannot be pickled, and so are not sent to a loader process."""
     flags: list[str]
     """The names of a module's or class's boolean variables that the dataset's own code assigns, such as
     `IS_OPEN`. If another variable, such as an open file, could not be sent to a loader process, that process

@@ -56,8 +56,7 @@ class MicroBatchTask(NamedTuple):
     """The offset of the micro-batch's first example among all examples of its mini-batch."""
     indices: tuple[int, ...]
     examples: int
-    """How many examples the micro-batch counts for: its size, or 0 if it is only padding. One of a worker's
-    processes gets padding if a short mini-batch leaves it no examples."""
+    """How many examples the micro-batch counts for: its size, or 0 if it is only padding."""
     share: float
     is_only_one: bool
     """Whether this process computes its part of the mini-batch in a single micro-batch, without gradient
@@ -82,8 +81,7 @@ class BlocksQuestion(NamedTuple):
     """Several groups of example indices for a trial of `__getitems__`. The first group that can be read
     without an error decides the answer."""
     is_parallel: bool
-    """Whether there are several loader processes, which could read a mini-batch's small blocks of examples in
-    parallel."""
+    """Whether there are several loader processes, which could read blocks in parallel."""
 
 
 class ReadTwice(NamedTuple):

@@ -32,13 +32,11 @@ class ShortBatch:
     size: int
     full_size: int
     parts: list[list[Any]]
-    """The examples of an epoch's short last mini-batch that this process computes, as one list per
-    micro-batch."""
+    """This process's examples, as one list per micro-batch."""
     full_part_size: int
     collate: Callable[[list[Any]], Any]
     is_whole_epoch: bool
-    """Whether the gradient with this short mini-batch is the only one in an epoch, so that skipping it would
-    leave nothing to train on."""
+    """Whether this is the epoch's only gradient, so that skipping it would leave nothing to train on."""
 
     def fails_only_if_short(self, part: list[Any], use: Callable[[Any], object] = lambda _: None) -> bool:
         """Whether `use` fails on the collated `part`, but works with its examples repeated to full size."""

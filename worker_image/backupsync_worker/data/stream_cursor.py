@@ -37,8 +37,7 @@ class StreamBatching(Struct, frozen=True):
     """The last mini-batch of an epoch is truncated to a multiple of this many examples: `batchSize` with
     `dropLast`, and otherwise 1."""
     rank: int | None
-    """Which part of the stream is read: the `rank` in its `shard(rank, total)`, which is also the rank of the
-    worker that reads this part first. None if every worker reads the whole stream."""
+    """The `rank` of the data shard that is read; None if every worker reads the whole stream."""
     shards: int
     freezes_epoch: bool = False
     """Whether the stream's `set_epoch` is always called with 0. That is done if another epoch would change

@@ -36,8 +36,7 @@ class OpenStream(NamedTuple):
     stream: Any
     """The whole streamed dataset or, if it is sharded, the worker's own shard of it."""
     read: StreamReader | ShardReaders
-    """The callable that returns the examples of a given mini-batch of the stream. A loader process gets a
-    copy of it."""
+    """Returns the examples of a mini-batch. A loader process gets a copy of it."""
     progress: StreamProgress | ShardedStream
     uses_state: bool
     wrong_split: Remark | None = None

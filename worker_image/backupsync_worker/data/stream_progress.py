@@ -71,14 +71,12 @@ class StreamProgress:
         self._submit = submit
         self._link = link
         self._given: Snapshot | None = None
-        """The saved state that the stream's reader was given to restore at its next read; None once that read
-        has begun."""
+        """The snapshot that the reader will restore at its next read."""
         self._report: Future[Report] | None = None
         self._is_catching_up = False
         self._awaits_start = True
         self.has_unusable_state = False
-        """Whether the stream's `state_dict` could not be saved or restored, so that the reader no longer uses
-        it."""
+        """Whether saving or restoring the stream's state has failed, so that it is no longer used."""
 
     def compare_start(self, saved: StreamStart) -> StartComparison | None:
         """Compare the stream's first examples with those before; None if that was a data shard."""

@@ -68,8 +68,7 @@ class Report(NamedTuple):
     snapshot: Snapshot | None
     """The newest snapshot of the stream's state that the reader has taken since its last report, if any."""
     problem: UnusableStateError | None
-    """The error because of which the reader has stopped saving and restoring the stream's state; None if
-    there was none since its last report."""
+    """Why the reader has stopped using snapshots, if it has since its last report."""
     was_exact: bool | None
     """Whether the stream continued with its original examples after it was restored from a saved state; None
     if it was not restored since the last report."""

@@ -27,8 +27,7 @@ class StreamSample(NamedTuple):
     """The hash of one of a stream's mini-batches, by which workers check that they read the same data."""
 
     serial: int
-    """The sequence number of this mini-batch's hash, from 1, among the hashes that one reader of a streamed
-    dataset has computed."""
+    """The sequence number of this hash among those of its reader, from 1."""
     number: int
     digest: bytes
 

@@ -128,8 +128,7 @@ class StreamSeeds:
 
     def __init__(self) -> None:
         self.states: RandomStates = {}
-        """The states, after the last mini-batch was read, of the global random generators that the streamed
-        dataset has seeded itself."""
+        """The states of the global generators that the stream has seeded, after the last read."""
 
     @contextmanager
     def reading(self, seed: Callable[[], None], *, ignores_seeds: bool = False) -> Iterator[None]:

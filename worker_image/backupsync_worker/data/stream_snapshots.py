@@ -57,11 +57,9 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """The hash of the mini-batches that follow the snapshot, which a restored stream must reproduce. It
     leaves out the first one, which a restore may read with other random numbers."""
     seeds_before: bytes = b""
-    """The encoded states of the global random generators that the streamed dataset has seeded itself, at the
-    time of this snapshot: before mini-batch `number` is read."""
+    """The encoded states of the global generators that the stream has seeded, before `number` is read."""
     seeds_after: bytes = b""
-    """The encoded states of the global random generators that the stream has seeded itself, after it has read
-    mini-batch `number`; empty if it has seeded none."""
+    """Their states after mini-batch `number` was read; empty if the stream has seeded none."""
 
     def encode(self) -> bytes:
         """Serialize this saved state of a dataset for the aggregator, which stores it as opaque bytes."""

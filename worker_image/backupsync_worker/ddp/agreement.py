@@ -46,11 +46,9 @@ class AgreeingHooks(Hooks):
         self._on_use = on_use
         self._is_passive = is_passive
         self._announced_key = ""
-        """The key in torch's store under which this rank has last recorded that it has BackupSync's hooks;
-        empty if it has not."""
+        """The key under which this rank has last announced its hooks, if any."""
         self._verdict: bool | None = None
-        """Whether all ranks have installed BackupSync's DDP hooks, which may then add collectives; None until
-        that is decided."""
+        """Whether all ranks have the hooks; None until that is decided."""
 
     def _run(self, roots: list[Tensor], backward: Callable[[], None], *, skipped: bool = False) -> None:
         if self._verdict is None and not self._is_passive():

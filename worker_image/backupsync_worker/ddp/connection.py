@@ -46,8 +46,7 @@ class Credentials(NamedTuple):
     attempt: int = 1
     wire: WireSpec = WireSpec()
     proof: type[RankProof] = RankProof
-    """The type of handshake message, which tells the aggregator who connects: a training rank, its torchrun
-    agent, or the supervisor that restarts the ranks in a pod."""
+    """The type of handshake message, which says whether a rank, an agent or a supervisor connects."""
 
 
 def say(message: str) -> None:
@@ -100,15 +99,13 @@ class Connection:
         self.has_backups = has_backups
         """Whether the job has had backup workers at any time."""
         self.pace = _NEVER_ASKS
-        """The aggregator's latest instruction on whether this rank is slow, and should wait for permission to
-        skip each backward pass."""
+        """The aggregator's latest word on whether this rank is slow, and should ask before each pass."""
         self.heartbeat: Callable[[], wire.Heartbeat] | None = None
         """The function that builds this process's heartbeat message. A background thread calls it a few times
         per second, also without a connection."""
         self.read_stack: Callable[[int], wire.Position | None] = lambda _: None
         self.on_command: Callable[[wire.Command], None] = lambda _: None
-        """The callback for the aggregator's commands to a pod's supervisor, such as to stop or start its
-        ranks. It runs on a background thread."""
+        """Receives the aggregator's commands to a supervisor, on a background thread."""
         self.version_conflict = ""
         """The error with which the aggregator has refused this process's protocol version; else empty."""
         self.reports_outages = True

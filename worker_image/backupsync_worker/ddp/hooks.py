@@ -119,8 +119,7 @@ class Hooks:
         self.used = False
         """Whether the script has run a DDP model."""
         self.balances = False
-        """Whether the script uses `balance()` to give slower ranks smaller batches, which rules out skipping
-        backward passes."""
+        """Whether the script uses `balance()`, which rules out skipping."""
         self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
         self.steps = StepObserver(reporter, on_plain_iteration)
         self._unseen_backward = UnseenBackwardObserver(
@@ -132,8 +131,7 @@ class Hooks:
         )
         self._in_backward = False
         self._observing = False
-        """Whether the current backward pass is being monitored, to find out if it would have been safe to
-        skip."""
+        """Whether the current backward pass is watched, to learn if skipping it would be safe."""
         self._activation_reading_line = ""
         """The script's file and line that has asked for the gradient of an activation since the last backward
         pass, which makes it unsafe to skip the next one; empty if none has."""

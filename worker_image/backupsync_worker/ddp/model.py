@@ -85,24 +85,19 @@ class Model:
         self.ddp: Any = weakref.proxy(ddp)
         self.parameters: list[Tensor] = []
         self.pending = False
-        """Whether the DDP model has begun a forward pass with gradients, and its backward pass has not
-        finished yet."""
+        """Whether a forward pass with gradients has begun, and its backward pass has not finished."""
         self.synchronizes = False
-        """Whether the latest forward pass ran outside `no_sync()`, so that DDP all-reduces the gradients in
-        its backward pass."""
+        """Whether the latest forward pass ran outside `no_sync()`."""
         self.inspections: Counter[bool] = Counter()
-        """How many autograd graphs were checked for whether their backward pass can be skipped. The key is
-        False for passes under `no_sync()`, and True for the others."""
+        """How many graphs were inspected, for each value of `synchronizes`."""
         self.unsafe: set[bool] = set()
-        """The kinds of backward pass that the last check found unsafe to skip: False stands for passes under
-        `no_sync()`, and True for the others."""
+        """The values of `synchronizes` whose passes the last inspection found unsafe to skip."""
         self.iteration: Tensor | None = None
         """The job's iteration number, as the ranks have agreed on it after DDP's last all-reduce: the highest
         that any rank knew. None if they exchanged no numbers after the latest backward pass."""
         self._agree = agree
         self._agreed: bool | None = None
-        """Whether all ranks run with BackupSync's DDP hooks, so that this one can add collectives of its own
-        without a hang; None until that is known."""
+        """Whether all ranks have the hooks; None until that is known."""
         self._scales = False
         """Whether, after each of DDP's all-reduces, the ranks tell each other how many backward passes they
         have skipped, and rescale the gradient to make up for those. It is equal in all ranks."""
@@ -117,8 +112,7 @@ class Model:
         pass with any other is not skipped. The key is False for passes under `no_sync()`."""
         self._observed_problem: Problem | None = None
         self._reentrant = False
-        """Whether a backward pass that `observe` examined had another one nested inside it, as with reentrant
-        checkpointing."""
+        """Whether an observed backward pass had a nested one, as with reentrant checkpointing."""
         self._passes = 0
         """The number of backward passes, computed or skipped, since DDP's last all-reduce."""
         self._computed_passes = 0

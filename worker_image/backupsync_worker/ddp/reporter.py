@@ -57,13 +57,11 @@ class Reporter:
         self.connection = connection
         self.host = host or HostTimes()
         self.listeners = [on_done]
-        """The callbacks that receive the timing report of each finished pass. On a GPU, they run in the
-        timer's thread."""
+        """Receive the report of each finished pass. On a GPU, they run in the timer's thread."""
 
         # Where the script trains.
         self.thread: int | None = None
-        """The native ID of the thread that ran the last forward pass with gradients, which counts as the
-        training thread; None before the first."""
+        """The native ID of the training thread, which ran the last forward pass with gradients."""
         self.stream: object = None
         """The CUDA stream of the last forward pass with gradients; None on a CPU."""
         self.timer = PhaseTimer(torch.device("cpu"))
@@ -71,8 +69,7 @@ class Reporter:
 
         # How far it is.
         self.index = 0
-        """The index of the current forward and backward pass within its iteration. It exceeds 0 only with
-        gradient accumulation."""
+        """The index of the current pass within its iteration."""
         self.backward_passes = 0
         self._counted_iterations = 0
         self._iteration_offset = 0
@@ -103,8 +100,7 @@ class Reporter:
         self.has_waited = False
         """Whether any wait for a collective has been timed."""
         self.uses_other_stream = False
-        """Whether the script has started a collective on another CUDA stream than the one it trains on, in
-        the current forward and backward pass."""
+        """Whether the script has started a collective on another CUDA stream in the current pass."""
         self._collectives_after_forward: int | None = None
         """How many collectives the rank had started when the forward pass ended. A higher count at the start
         of backward reveals one that was not timed, as in compiled code. None once the method `collective` has
@@ -122,8 +118,7 @@ class Reporter:
 
         # Its requests to skip.
         self._waited_for_gpu = False
-        """Whether the rank synchronized with its GPU to ask the aggregator if it could skip its latest
-        backward pass, and then had to compute that pass after all."""
+        """Whether the rank waited for its GPU to ask for a skip of its latest pass, and was refused."""
 
         # Injected slowness.
         self._inject = inject

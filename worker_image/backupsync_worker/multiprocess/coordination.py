@@ -96,8 +96,7 @@ class PublishedParameters(NamedTuple):
     """Tells a worker's follower processes that the leader has put new parameters into shared memory."""
 
     entries: tuple[TensorEntry, ...] | None
-    """The layout of the parameters that a worker's process 0 has put into shared memory for its other
-    processes. None if the layout and the frozen parameters are the same as last time."""
+    """The layout of the shared parameters; None if it and the frozen parameters are unchanged."""
 
 
 class Instruction(NamedTuple):
@@ -115,8 +114,7 @@ class WorkerGroup(ABC):
         self.local_rank = local_rank
         self.memory = memory
         self.returned: Abandoned | Exhausted | None = None
-        """The message with which a follower process has told the leader (process 0) that the current
-        mini-batch is unreadable or past the end of the data; otherwise None. Set only in the leader."""
+        """In the leader, a follower's report that the mini-batch is unreadable or past the data's end."""
 
     @abstractmethod
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
@@ -131,8 +129,7 @@ class Leader(WorkerGroup):
         self._pipes = pipes
         self._unanswered: dict[int, FollowerMessage] = {}
         self.awaited: int | None = None
-        """The index of the worker's process whose message process 0 is waiting for; None while it waits for
-        none."""
+        """The follower whose message the leader is waiting for, if any."""
         self.ended: Exit | None = None
         """The exit code with which the leader has told the follower processes to end; None until then."""
         self.notice: Notice = lambda *_: None
@@ -206,8 +203,7 @@ class Follower(WorkerGroup):
         super().__init__(local_rank, memory)
         self._pipe = pipe
         self.message = FollowerMessage()
-        """The next message to the leader (process 0), in which warnings and other reports are collected until
-        it is sent."""
+        """The next message to the leader, which collects warnings and reports until it is sent."""
 
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
         """Send `value` to the leader, and return all values, or raise Abandon."""

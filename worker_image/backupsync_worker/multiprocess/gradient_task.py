@@ -25,8 +25,7 @@ class MultiProcessAccumulation(Accumulation):
         super().__init__(*arguments, local=True, stream=combiner.group.local_rank.stream, **keywords)
         self._combiner = combiner
         self.own_examples = 0
-        """The examples that this process has contributed to the gradient, over all local steps and without
-        skipped ones."""
+        """This process's unskipped examples in the gradient, over all local steps."""
 
     def all_reduce(self, weight: float | None, *, handed_out: bool) -> float | None:
         """All-reduce the gradient, and return the sum of all loss weights, or None without weights."""

@@ -50,8 +50,7 @@ class ProcessSupervisor:
         self._stopping = False
         self._exit_timeout_seconds = 0.0
         self._failure: tuple[int, str] | None = None
-        """The exit code and message of the first of the worker's forked processes that failed after training
-        had succeeded; None if none has."""
+        """The exit code and message of the first follower that failed after training had succeeded."""
 
     def start(self, count: int, timeout: float) -> LocalRank:
         """Fork into `count` processes and return in each. At the end, killed ones get `timeout` to exit."""

@@ -73,8 +73,7 @@ class FollowerLoop(WorkerLoop):
         combiner = GradientCombiner(group, self._flat, notice, lambda: self.batches_per_epoch)
         self._create_task = task_factory(combiner, self._steps, self._optimizer_state)
         self._schema = self._flat.schema
-        """The names, shapes and order of the parameters that the worker's process 0 shares with this process,
-        in shared memory."""
+        """The layout of the parameters that the leader shares with this process."""
 
     def finish(self, why: str) -> None:
         """Request the end of the job's training for the reason `why`, through the worker's process 0."""

@@ -25,8 +25,7 @@ class ProcessLog(NamedTuple):
 
     ticket: int
     last_sent: int
-    """The ticket (mini-batch index) of the last gradient that the worker has sent, or -1. Only the process
-    that sends gradients knows it."""
+    """The ticket of the last gradient that was sent, or -1. Only the sending process knows it."""
     before_push: list[WeightedValues]
     """The metrics that each micro-batch of this gradient logged before its loss was passed to `push()`."""
     after_push: dict[int, list[WeightedValues]]
@@ -45,20 +44,16 @@ class LoggedValues:
         self._export = export
         self._pending: list[dict[str, Any]] = []
         self._before_push: list[WeightedValues] = []
-        """The metrics that each micro-batch of the current gradient logged before its loss was passed to
-        `push()`."""
+        """What each micro-batch of the current gradient logged before its `push()`."""
         self._after_push: list[WeightedValues] = []
-        """The metrics that each micro-batch of the current gradient logged after its loss was passed to
-        `push()`."""
+        """What each micro-batch of the current gradient logged after its `push()`."""
         self._earlier_after_push: dict[int, list[WeightedValues]] = {}
-        """The metrics that earlier gradients' micro-batches logged after their `push()`, by ticket
-        (mini-batch index). They are sent with the next gradient."""
+        """What earlier gradients logged after their `push()`, by ticket, to be sent with the next."""
         self._last_sent = -1
         self._outside: dict[str, float] = {}
         """The metrics that were logged outside any micro-batch, such as before the training loop."""
         self._unpushed: dict[str, float] = {}
-        """The metrics that the current micro-batch has logged so far, until its loss is passed to
-        `push()`."""
+        """What the current micro-batch has logged so far, until its `push()`."""
         self._target = self._outside
         """The dictionary that receives the values that are logged now."""
         self._names: set[str] = set()

@@ -42,8 +42,7 @@ class Stopwatch:
 
     began: float = field(default_factory=time.monotonic)
     injected: float = 0.0
-    """In a test that slows workers down artificially, the duration in seconds to which this step was
-    stretched; 0 if it was not slowed."""
+    """The seconds to which an injected slowdown has stretched this step; 0 without one."""
     _parts: dict[Part, float] = field(default_factory=lambda: {"data": 0.0, "push": 0.0})
     _usage: Usage = field(default_factory=Usage.now)
 

@@ -71,8 +71,7 @@ class Accumulation:
         self._half = half
         self._local = local
         self._stepped = 0
-        """With `localSteps`, how many examples the worker's earlier local optimizer steps in this iteration
-        have trained on; otherwise 0."""
+        """The examples of this gradient's earlier local steps."""
         self._left_out = 0
         """The number of examples in skipped micro-batches, which are not part of the mean gradient."""
         self.has_left_out = False

@@ -60,8 +60,7 @@ class ChangeTracker:
         self._parameters = dict(flat.model.named_parameters())
         self._post_push = PostPushWrites(self._watched)
         self.custom_loop = False
-        """Whether the program runs its own training loop, and so may write to the model after a gradient was
-        sent."""
+        """Whether the program has its own loop, and so may write to the model after a push."""
         self._absent: tuple[int, ...] = ()
         self._reshape_count = 0
         self._replaced = False
@@ -73,8 +72,7 @@ class ChangeTracker:
         _trackers.append(weakref.ref(self, _trackers.remove))
         _watch_registrations()
         self.on_schema_change: Callable[[Schema], None] = lambda _: None
-        """Called with the model's new tensor layout when the program has unfrozen, written or reshaped a
-        tensor."""
+        """Called with the new schema when the program has unfrozen, written or reshaped a tensor."""
         self.merge: Callable[[], None] = lambda: None
         """Called at the end of a mini-batch. In a worker with several processes, it combines what their
         forward passes have written to buffers and parameters."""

@@ -73,8 +73,7 @@ class FlatModel(ModelLayout):
         """Whether no mini-batch has begun since parameters were last loaded, so that the model's buffers
         still have the received values and need no reset."""
         self.first_schema = self.schema
-        """The model's tensor layout before any change during training, with which the worker joins the
-        job."""
+        """The schema before any change during training, with which the worker joins the job."""
         self.changes = ChangeTracker(self, self.state, steps=steps) if trains else None
 
     @property
@@ -237,8 +236,7 @@ class FlatModel(ModelLayout):
     def _arrange(self, schema: Schema) -> None:
         super()._arrange(schema)
         self._received = torch.zeros(schema.section_bytes(schema.buffer_slots), dtype=torch.uint8)
-        """The bytes of the model's buffers as they were last received from the aggregator. It is filled only
-        for a model on the CPU."""
+        """The bytes of the buffers as last received. It is filled only for a model on the CPU."""
         self._received_views = {
             slot.entry.name: slot_view(self._received, slot) for slot in schema.buffer_slots
         }

@@ -65,8 +65,7 @@ class GradientSummary:
     finite: bool
     """Whether the gradient's norm, and thus every element, is finite in the dtype in which it is sent."""
     absent: tuple[int, ...]
-    """The indices, among the model's trainable tensors, of those whose gradient is None; they are sent as
-    zeros."""
+    """The indices of the trainable tensors whose gradient is None; they are sent as zeros."""
 
 
 def norm_of(gradient: Tensor) -> float:
@@ -115,8 +114,7 @@ class GradientPush:
         """The norm of each parameter's gradient, as a NumPy view of `_norms`, which is ten times faster to
         write to than the tensor."""
         self._gpu_norms: dict[torch.device, list[tuple[list[int], Tensor]]] = {}
-        """For each GPU, the gradient norms that are still on it, as (parameter indices, tensor of their
-        norms)."""
+        """For each GPU, the norms that are still on it, as (parameter indices, their norms)."""
         self.encode: Encode | None = None
         """An optional function that compresses gradient chunks on their GPU and sends them. Those chunks then
         do not pass through `on_chunk`."""
@@ -136,8 +134,7 @@ class GradientPush:
         sending, or of the memory shared with the aggregator."""
         self._flat = torch.empty(0)
         self._ready: deque[_Bucket] = deque()
-        """The buckets (groups of adjacent parameters) whose gradients backward has finished, but which are
-        not sent yet."""
+        """The buckets that backward has finished, but that are not sent yet."""
         copiers = {device: CudaCopier(device) for device in {p.device for p in self._parameters if p.is_cuda}}
         self._on_gpu = bool(copiers)
         self._copiers = [copiers.get(parameter.device) for parameter in self._parameters]
@@ -519,13 +516,11 @@ class _Bucket:
 
     members: range
     chunks: tuple[tuple[int, int], ...]
-    """The chunks in which this bucket's gradients are sent: each one's offset and size, in bytes, within the
-    concatenated gradients of all parameters."""
+    """The byte offset and size of each of the bucket's chunks in the flat gradient."""
     missing: int = 0
     """The number of the bucket's parameters whose gradient backward has not finished yet."""
     in_place: memoryview | None = None
-    """If this bucket has a single parameter, whose gradient is sent without a copy, that gradient's own
-    memory; otherwise None."""
+    """The gradient's own memory, if the bucket has a single one that is sent without a copy."""
     copies: list[PendingCopy] = field(default_factory=list)
     """The unfinished copies of this bucket's gradients from a GPU to the host."""
     on_gpu: dict[int, Tensor] = field(default_factory=dict)
@@ -535,8 +530,7 @@ class _Bucket:
     """The bucket's gradients on the CPU that are not staged yet, by parameter index."""
     staging: Future[None] | None = None
     encoded: list[Callable[[], None]] = field(default_factory=list)
-    """For each chunk of this bucket's gradients that the GPU has compressed, a function that sends it; empty
-    without compression."""
+    """A function that sends each chunk that the GPU has compressed; empty without compression."""
 
     narrowed: dict[int, list[range]] = field(default_factory=dict)
     """The narrowed pieces of each chunk, by its offset."""

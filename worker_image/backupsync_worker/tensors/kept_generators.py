@@ -53,8 +53,7 @@ class KeptGenerators:
         self.seeded = SeededGenerators()
         """All other generators of the program: those that it has seeded, or created during training."""
         self.roots: WeakValueDictionary[str, Any] = WeakValueDictionary()
-        """The objects that `collect` has searched for random generators, such as the program and its dataset,
-        by name."""
+        """The objects that `collect` has searched, by name."""
         self._enabled = False
         self._has_dataset = False
         self._model_generator_ids: set[int] = set()
@@ -64,8 +63,7 @@ class KeptGenerators:
         self.library_seed: Callable[[FrameType], int | None] | None = None
         """If set, it may choose the seed of a `random.Random` that the code of a frame creates."""
         self.digest = b""
-        """The bytes from which the seed is derived when the program next calls `random.Random()` without
-        one."""
+        """The bytes from which the next unseeded `random.Random()` derives its seed."""
 
     def enable(self) -> None:
         """Start tracking, by patching `random.Random`. Call it before the program is imported."""

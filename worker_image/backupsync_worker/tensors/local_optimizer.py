@@ -55,8 +55,7 @@ class InnerOptimizer:
         self._state = state
         self._optimizer: torch.optim.Optimizer | None = None
         self._masters: dict[nn.Parameter, Tensor] = {}
-        """The tensor that the optimizer updates for each parameter: the parameter itself, or a float32 copy
-        if it has half precision."""
+        """What the optimizer updates: the parameter itself, or a float32 copy for half precision."""
         self._received: dict[nn.Parameter, Tensor] = {}
         self._stepped: set[nn.Parameter] = set()
         self._track_parameters()

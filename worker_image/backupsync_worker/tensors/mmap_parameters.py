@@ -49,8 +49,7 @@ class MappedParameters:
         self._begin = torch.frombuffer(self._range, dtype=torch.uint8).data_ptr()
         self._section: ReadOnlyMapping | None = None
         self._faults = -1
-        """The process's page fault count when it last checked for writes to the mapped parameters; -1 before
-        that."""
+        """The process's page fault count at the last check for writes; -1 before the first."""
         self._unmoved: list[Slot] = []
         self._parameters_moved: list[_Mapped] = []
         for slot, place in tensors:

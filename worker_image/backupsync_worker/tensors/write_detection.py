@@ -294,8 +294,7 @@ class PostPushWrites:
         """Whether the program has ever written to the model after sending a gradient. From then on, buffers
         are compared in full instead of sampled."""
         self._pending = False
-        """Whether `snapshot` has recorded the model's state, and `check` has not yet compared the model with
-        it."""
+        """Whether `snapshot` has been called, and `check` not yet."""
         self._places: dict[str, tuple[Mapping[str, Any], str]] = {}
         """For each of the model's buffers, by name, the dictionary in its module that holds it, and its key
         there. That lookup is faster than `getattr`."""

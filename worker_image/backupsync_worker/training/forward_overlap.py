@@ -74,8 +74,7 @@ class _Plan(NamedTuple):
     further list is one bucket that is loaded during it."""
     buckets: list[Bucket]
     detector: WriteDetector
-    """Detects writes to the trainable parameters that are loaded before the forward pass begins, rather than
-    in a bucket during it."""
+    """Detects writes to the trainable parameters that are loaded before the forward pass begins."""
     storages: list[list[Slot]]
     """The parameters of the buckets, grouped by their storage."""
 
@@ -99,15 +98,13 @@ class ForwardOverlap:
         """Whether this worker has completed a forward pass, and did not use shared memory for it."""
         self._plan: _Plan | None = None
         self._ranges: list[list[Piece]] = []
-        """For each group of tensors in the loading order, its byte ranges in what the aggregator or the
-        shards send."""
+        """For each group in the loading order, its byte ranges in what the senders send."""
         self._ordered_after = 0
         """The iteration in which the worker asked to be sent the parameters in the order in which its forward
         pass uses them. Only in later iterations do they arrive in that order, so that forward can begin
         before all have arrived."""
         self._arriving: ArrivingSection | None = None
-        """The incoming parameters for the current forward pass, while only some of them are loaded into the
-        model; None at other times."""
+        """The current forward pass's parameters, while only some of them are loaded."""
         self._loaded_buckets = 0
         """How many buckets of parameters have been loaded so far for the current forward pass."""
         self._task: GradientTask | None = None
@@ -126,8 +123,7 @@ class ForwardOverlap:
         """The addresses of the parameters' storages, in the order in which a recorded forward pass first used
         them. None stands for a call that may read any."""
         self._last_bucket: dict[int, int] = {}
-        """For each parameter storage, by address, how many buckets of parameters must be loaded before it has
-        all its values."""
+        """For each storage's address, how many buckets must be loaded before it has all its values."""
         self._interruptible = False
         """Whether the program's running code may be interrupted with ForwardAbandoned if its remaining
         parameters cannot arrive. That is so only in a `Program`'s forward pass."""

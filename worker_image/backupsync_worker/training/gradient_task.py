@@ -74,8 +74,7 @@ class TaskPhase(Enum):
     """The gradient was given up, for example because it would be late, its data was unreadable, the
     connection was lost, or the worker is stopping."""
     REPEAT_REQUESTED = auto()
-    """The gradient has overflowed in float16, and the worker has asked to compute the same mini-batch
-    again."""
+    """The gradient has overflowed in float16, and the worker has asked to compute it again."""
     FAILED = auto()
     """The task raised `GradientTask.error`, which ends training even if the program catches it."""
 
@@ -107,11 +106,9 @@ class GradientTask:
         self.assign = assign
         self.phase = TaskPhase.COMPUTING
         self.error: BaseException | None = None
-        """The exception with which this gradient's computation has failed; None unless the phase is
-        FAILED."""
+        """The task's exception, if the phase is FAILED."""
         self.estimate: FinishEstimate | None = None
-        """Predicts when this gradient will be complete, for the aggregator's `adaptiveWait`; None if the
-        aggregator needs no prediction."""
+        """Predicts when this gradient will be complete, if `adaptiveWait` needs that."""
         self.watch = Stopwatch()
         self.batches: list[MicroBatch] | None = None
         """This process's micro-batches of the current mini-batch; None until they are read, or if the program
@@ -132,8 +129,7 @@ class GradientTask:
         """The micro-batches of one mini-batch, over all processes of the worker."""
         self._accumulation: Accumulation | None = None
         self._weights: WeightedMean | None = None
-        """Averages the micro-batches by the weights of their losses, such as token counts; None until one is
-        weighted."""
+        """Averages the micro-batches by their losses' weights; None until one is weighted."""
         self._stashed: list[tuple[nn.Parameter, Tensor]] = []
         """Gradients of earlier micro-batches, kept where the program's zero_grad() cannot clear them."""
         self._taken = 0
@@ -144,8 +140,7 @@ class GradientTask:
         self._finished_batches = 0
         self._narrowed_elements = 0
         self._has_loss = False
-        """Whether the program has given `push` a loss for any micro-batch of the current mini-batch, rather
-        than skipping them all."""
+        """Whether any micro-batch of the current mini-batch had a loss, and so was not skipped."""
 
     @property
     def is_share(self) -> bool:

@@ -47,8 +47,7 @@ class WeightValidator:
 
     def __init__(self) -> None:
         self._leading_zeros: int | None = 0
-        """How many loss weights the program has passed while all of them were 0; None after the first nonzero
-        one."""
+        """How many weights the program has passed while all were 0; None after a nonzero one."""
 
     def take(self, weight: Any) -> float:
         """Return a weight that the program has passed with its loss, such as a token count, as a float.

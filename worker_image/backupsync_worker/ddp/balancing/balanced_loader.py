@@ -86,8 +86,7 @@ class _Epoch:
     skipped: int
     """How many batches `skip_first_batches` leaves out at the start of the epoch."""
     order: str = ""
-    """A string that identifies the epoch's order of examples, for comparing it among the ranks. Empty until
-    the first batch is drawn."""
+    """Identifies the epoch's order of examples among the ranks; empty until a batch is drawn."""
     first_indices: list[int] | None = None
     """The dataset indices of all ranks' first batches of the epoch, which are compared to detect an epoch
     that repeats the previous order. None unless the sampler shuffles."""

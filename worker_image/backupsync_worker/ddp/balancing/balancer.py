@@ -43,8 +43,7 @@ class TrainedBatch(NamedTuple):
     """The seconds that a loader process took to load the batch, divided by the number of loader processes."""
     key: str
     order: str
-    """A string that identifies the order of examples in the batch's epoch, for comparing it among the
-    ranks."""
+    """Identifies the order of examples in the batch's epoch, for comparing it among the ranks."""
 
 
 class _Timing(NamedTuple):
@@ -82,8 +81,7 @@ class Balancer:
         entry is the step that is still being trained."""
         self._reported: deque[_Timing] = deque(maxlen=_REPORTED)
         self._keys: deque[str] = deque()
-        """In rank 0, the keys under which recent batch sizes are in torch's store, so that old ones can be
-        deleted."""
+        """In rank 0, the keys of recent batch sizes in the store, so that old ones can be deleted."""
         self._seen = dict.fromkeys(self._ranks, 0)
         """For each rank, the sequence number of its latest step time that rank 0 has used to compute batch
         sizes. Only rank 0 updates it."""
@@ -92,8 +90,7 @@ class Balancer:
         self._trained_epochs = 0
         self._epoch_at_weight = -1
         self._passes_at_weight = 0
-        """How many backward passes the rank had run when the script last read `loader.weight`, the factor on
-        a batch's loss, for training."""
+        """How many backward passes the rank had run when `loader.weight` was last read for training."""
         reporter.listeners.append(self._passes.append)
 
     @property

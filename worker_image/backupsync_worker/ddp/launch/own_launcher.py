@@ -212,8 +212,7 @@ class _OwnRank(Rank):
         self.is_passive = is_passive
         self._aggregator: subprocess.Popen[bytes] | None = None
         self._has_ddp_aggregator = False
-        """Whether the ranks have begun to start the full aggregator, which lets slow ranks skip backward
-        passes and replaces any monitoring-only one."""
+        """Whether the ranks have begun to start the full aggregator, in place of a monitoring one."""
         self._was_used = False
         self._pid: int | None = os.getpid()
         """The ID of the process that must run this object's `exit` method: the one that created it, or a
@@ -230,8 +229,7 @@ class _OwnRank(Rank):
         self._search_lock = threading.Lock()
         self._search_over = threading.Event()
         self._is_announced = False
-        """Whether rank 0 has told the other ranks, through torch's store, that it is starting a
-        monitoring-only aggregator."""
+        """Whether rank 0 has told the others that it is starting a monitoring-only aggregator."""
         self._was_observed = False
         node = os.environ.get(NODE_VARIABLE) or socket.gethostname()
         super().__init__(backups=options.backup_workers, node=node, trusts_data=options.trusts_data)

@@ -29,8 +29,7 @@ class SavedOutput:
 
     def __init__(self, launch: WorkerLaunch) -> None:
         self.attempt = launch.attempt
-        """The number of the current start of the worker's ranks, which selects the file that output is
-        written to."""
+        """Selects the file that output is written to."""
         self._launch = launch
         self._limit = _OTHER_WORKER_BYTES if launch.rank else _FIRST_WORKER_BYTES
         self._file: BinaryIO | None = None

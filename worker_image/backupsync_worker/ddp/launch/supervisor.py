@@ -64,8 +64,7 @@ class _Link:
     def __init__(self, launch: WorkerLaunch, spec: JobSpec) -> None:
         self.command: wire.Command | None = None
         self.silence = SilenceTimer()
-        """Measures the time since the aggregator's latest command, so that the pod can end if the aggregator
-        is gone."""
+        """The time since the aggregator's latest command, so that the pod can end if it is gone."""
         self.connection = Connection()
         self.connection.on_command = self._take
         self.connection.start(worker_credentials(launch, spec, wire.SupervisorProof))

@@ -38,8 +38,7 @@ class Recording(NamedTuple):
     """The unfinished collectives, sends and receives in torch's flight recorders."""
 
     entries: list[Entry]
-    """The unfinished operations in torch's flight recorder, the oldest of each backend (such as NCCL)
-    first."""
+    """The unfinished operations, with the oldest of each backend first."""
     complete: bool = True
     """Whether the flight recorder has entries for every backend that has started a collective. If not, an
     unfinished collective may be missing."""

@@ -109,8 +109,7 @@ class RankMonitor:
         self._started: dict[str, int] = {}
         self._operations = 0
         self._finished_on_gpus: list[object] | None = None
-        """The collectives that the GPUs had finished at the last check; None until the host has been idle for
-        a while."""
+        """What the GPUs had finished at the last check; None until the host has been idle for a while."""
         self._recorder = FlightRecorder()
         self._stillness = Stillness()
         self._created_groups = 0

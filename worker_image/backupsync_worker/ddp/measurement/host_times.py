@@ -32,24 +32,21 @@ class HostTimes:
         self._phase: HostPhase = "other"
         self._phase_began = time.monotonic()
         self._in_passes = 0.0
-        """The seconds that the training thread has spent in forward and backward since the last pass was
-        reported."""
+        """The training thread's seconds in forward and backward since the last pass was reported."""
         self._lines: Counter[tuple[str, str]] = Counter()
         """How many stack samples have found the training thread at each (phase, line of the script), since
         the last forward and backward pass was reported."""
         self._compiled_graphs = 0
         self.in_loader = False
         self.after_model = False
-        """Whether the model's `forward` has returned, so that the rest of the time before backward is spent
-        on the loss and on logging."""
+        """Whether the model's `forward` has returned in the current pass."""
         self.out_of_data = False
         """Whether a loader of training data has run out of batches since the last forward pass."""
         self.fetched_at = -math.inf
         """The `time.monotonic()` at which any data loader was last asked for a batch; -inf if none was."""
         self.progress = Progress()
         self.can_balance: dict[int, bool] = {}
-        """For each dataset read for the current micro-batch, by its `id()`, whether `backupsync.ddp.balance`,
-        which gives slow ranks smaller batches, would accept its loader."""
+        """For each dataset read in this pass, by `id()`, whether `balance()` would accept its loader."""
         self._can_balance = False
         self.waited = 0.0
         """The total seconds that the rank has waited in collectives. They are subtracted from loading times,

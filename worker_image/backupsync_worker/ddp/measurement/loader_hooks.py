@@ -37,8 +37,7 @@ class LoaderHooks:
         balances: Callable[[], bool],
     ) -> None:
         self._balances = balances
-        """A function that says whether the script already uses `backupsync.ddp.balance`, so that it need not
-        be recommended."""
+        """Says whether the script already uses `balance()`, so that it need not be recommended."""
         self._reporter = reporter
         self._host = reporter.host
         self._steps = steps

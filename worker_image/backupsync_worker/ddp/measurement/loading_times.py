@@ -50,8 +50,7 @@ class LoadingTimes:
         """The total time of all forward and backward passes after the first few iterations, including the
         time between them but not the start of data loaders. It gives the usual time per batch."""
         self._running_batches = 0
-        """The number of training batches read after the first few iterations, from which the usual time per
-        batch is computed."""
+        """The training batches read after the first few iterations, for the usual time per batch."""
 
     def was_read_before(self, dataset: int) -> bool:
         """Whether the dataset with this `id()` was read in one of the last few iterations."""

@@ -18,8 +18,7 @@ class Progress:
         self._batches = 0
         self._backward_passes = 0
         self._training_data: int | None = None
-        """The `id()` of the training dataset, which is taken to be the one that was read last before a
-        backward pass."""
+        """The `id()` of the dataset that was read last before a backward pass."""
         self._read_last: int | None = None
         self._other_batches: Counter[int] = Counter()
         """The batches read since the last backward pass from datasets other than the training one, by the

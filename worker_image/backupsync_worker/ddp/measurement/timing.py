@@ -56,8 +56,7 @@ class PhaseTimer:
         """Whether the model's `forward` has returned. Further time in the phase `forward`, such as for the
         loss, is then also added to the phase `after_model`."""
         self.unfinished: Phase | Literal[""] = ""
-        """The oldest phase of the training step, such as forward, that the CPU has ended but the GPU has not;
-        empty if there is none."""
+        """The oldest phase that the host has ended but the GPU has not, if any."""
         self._began: Any = None
         """The start of the phase that is being timed: a clock time on a CPU, and on a GPU the last CUDA event
         that the device has reached. None before the first phase."""

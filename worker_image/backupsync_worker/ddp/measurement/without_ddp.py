@@ -71,12 +71,10 @@ class StepObserver:
         self._return_hook = ExitStack()
         self._device = torch.device("cpu")
         self._active = False
-        """Whether the script's iterations are being timed without a DDP model: from the first backward pass
-        until `stop`."""
+        """Whether iterations are being timed, as they are from the first backward pass until `stop`."""
         self._stopped = False
         self._has_optimizer = False
-        """Whether the script has an optimizer whose steps can be seen, so that they mark the end of each
-        iteration."""
+        """Whether the script has an optimizer whose steps can be seen, and so end the iterations."""
         self._stepped = False
         """Whether any `optimizer.step()` of the script has been seen."""
         self._compiled = False
@@ -84,8 +82,7 @@ class StepObserver:
         self._stepped_in_compiled_code = False
         self._loss: Tensor | None = None
         self._collectives: int | None = None
-        """How many collectives the rank had started before the iteration's first backward pass; None if that
-        is unknown."""
+        """How many collectives the rank had started before the iteration's first backward pass."""
         self._passes = 0
         self._fetches = 0
         """How many batches were fetched after a forward pass, with no backward pass since. More than one

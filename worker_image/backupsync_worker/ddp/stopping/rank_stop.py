@@ -49,8 +49,7 @@ class RankStop:
         self._completed = 0
         """The iterations that were complete at the end of the last step."""
         self._proposed: tuple[int, int] | None = None
-        """The sequence number of the stop request that this rank has answered, and the iteration after which
-        it has offered to stop; None without a request."""
+        """The number of the request that this rank has answered, and the iteration that it proposed."""
 
     @property
     def is_requested(self) -> bool:

@@ -59,14 +59,11 @@ class StopAgreement:
 
     def __init__(self, store: Any, files: StopFiles, worker: int, workers: int, ranks: Iterable[int]) -> None:
         self.signal: signal.Signals | None = None
-        """The signal, such as SIGTERM, with which this DDP worker or another one is being stopped; None until
-        a stop is certain."""
+        """The signal with which this worker or another is being stopped, once that is certain."""
         self.is_impossible = False
-        """Whether the workers will not agree on a last step, so that the ranks should get their stop signal
-        at once."""
+        """Whether the workers will not agree on a step, so that the ranks are signalled at once."""
         self.number = 0
-        """The sequence number of the current or the next request to stop the ranks. It rises when a request
-        is called off."""
+        """The number of the current or next request. It rises when a request is called off."""
         self._optional_stop: StopAfterStep | None = None
         """In worker 0, the aggregator's command to stop after a step so that a straggler can be replaced;
         None unless that is why the ranks are being asked to stop. Such a stop can still be called off."""
