@@ -159,6 +159,12 @@ class Stream(IterableDataset):
     def __iter__(self):
         for number in range(7):
             yield number + random.random()
+
+
+class BrokenStream(IterableDataset):
+    def __iter__(self):
+        yield from range(50)
+        raise TimeoutError("the storage does not answer")
 """
 
 SCRIPT = """
@@ -481,6 +487,16 @@ def test_an_exception_keeps_its_type_message_and_traceback(data, reading):
     assert "raised by dataset[" in example_note
     assert "raised in a loader process" in process_note
     assert "__getitem__" in process_note
+
+
+@pytest.mark.parametrize("passes", [1, 2])
+def test_a_stream_s_error_in_a_dropped_prefetch_is_not_taken_for_its_end(data, reading, passes):
+    batches = reading(data.BrokenStream(), 1, passes=passes)
+    batches.get(0, [2, 4])
+    batches._pending[4][-1].exception()  # waits
+    assert batches.get(1)[0].data.tolist() == list(range(20, 40))
+    with pytest.raises(TimeoutError, match="does not answer"):
+        batches.get(3)
 
 
 def test_an_unpicklable_exception_keeps_its_message(data, reading):

@@ -65,6 +65,8 @@ class Cursor:
         """If the stream was restored from a saved state, its encoded `state_dict` one mini-batch later. It is
         used to check that the next epoch does not begin at the restored position too. None if the stream was
         not restored, or once that check has run."""
+        self.error: Exception | None = None
+        """What a read has raised. The iterator would now seem to have ended, so it must not be read on."""
         self.seeds = StreamSeeds()
         self._webdataset = WebDatasetSeeds(batching.seed, epoch, batching.rank)
         self._threads = HuggingFaceThreads(dataset)

@@ -301,6 +301,8 @@ class StreamReader:
         """Read a mini-batch. It is empty at an epoch's end, or if a restored stream proves unusable."""
         if self._end is not None and cursor.number >= self._end:
             return StreamExamples()
+        if cursor.error is not None:  # the worker may have dropped the prefetch that got it
+            raise cursor.error
         epoch = cursor.epoch
         is_pass_empty = cursor.number == cursor.epoch_start
         try:
@@ -312,6 +314,9 @@ class StreamReader:
             self._stop_using_state(error)
             self._cursor = None
             return StreamExamples()
+        except Exception as error:
+            cursor.error = error
+            raise
         if epoch == 0 and cursor.dataset is self._dataset:
             self._start.add(cursor.number - bool(examples), examples)
         if examples:
