@@ -65,6 +65,23 @@ def test_large_tensors_and_arrays_arrive_in_shared_memory():
     assert is_shared(array.ctypes.data)
 
 
+@pytest.mark.parametrize("side", [4, 64])
+def test_images_keep_their_memory_format(side):
+    images = torch.rand(8, side, side, 3).permute(0, 3, 1, 2)
+    values = [images, images[:, :, 1:], images[:1].expand(8, -1, -1, -1)]
+    received = through_channel(values)
+    assert all(map(torch.equal, received, values))
+    assert received[0].stride() == images.stride()
+    assert received[1].is_contiguous(memory_format=torch.channels_last)
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+def test_a_nested_tensor_arrives():
+    rows = [torch.rand(2, 4), torch.rand(3, 4)]
+    received = through_channel(torch.nested.nested_tensor(rows))
+    assert [row.tolist() for row in received.unbind()] == [row.tolist() for row in rows]
+
+
 def test_a_received_message_can_be_sent_on_without_being_loaded():
     images = torch.rand(8, 3, 64, 64)
     assert torch.equal(through_channel(Pickled.of(images)).load(), images)

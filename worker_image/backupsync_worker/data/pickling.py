@@ -176,13 +176,14 @@ class TensorPickler(pickle.Pickler):
     """A pickler that stores plain CPU tensors as raw buffers, which can be passed out of band."""
 
     def reducer_override(self, obj: Any) -> Any:
-        """Pickle a plain CPU tensor as its bytes, dtype and shape; leave anything else to pickle."""
+        """Pickle a plain CPU tensor as its bytes and their layout; leave anything else to pickle."""
         if not _is_plain_tensor(obj):
             return NotImplemented
-        # A single element is contiguous with any stride, and view(-1) would keep that stride.
-        flat = obj.contiguous().as_strided((obj.numel(),), (1,))
+        # Unlike `contiguous`, `clone` keeps the order of the dimensions in memory, such as channels_last.
+        dense = obj if obj.is_contiguous() else obj.clone()
+        flat = dense.as_strided((obj.numel(),), (1,))
         data: Any = flat.view(torch.uint8).numpy() if obj.numel() else np.empty(0, np.uint8)
-        return _rebuild, (pickle.PickleBuffer(data), obj.dtype, tuple(obj.shape))
+        return _rebuild, (pickle.PickleBuffer(data), obj.dtype, tuple(obj.shape), dense.stride())
 
 
 class ViewPickler(TensorPickler):
@@ -275,7 +276,8 @@ class _DatasetPickler(ViewPickler):
 def _is_plain_tensor(value: Any) -> bool:
     if type(value) is not Tensor or value.device.type != "cpu" or value.layout != torch.strided:
         return False
-    return not (value.is_quantized or value.requires_grad or value.is_neg() or value.is_conj())
+    is_special = value.is_nested or value.is_quantized or value.is_neg() or value.is_conj()
+    return not (is_special or value.requires_grad)
 
 
 def _can_be_view(value: Any) -> bool:
@@ -336,10 +338,10 @@ def _array_view(
     return view
 
 
-def _rebuild(data: Any, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
+def _rebuild(data: Any, dtype: torch.dtype, shape: tuple[int, ...], strides: tuple[int, ...]) -> Tensor:
     if not len(data):
         return torch.empty(shape, dtype=dtype)
-    return torch.frombuffer(data, dtype=dtype).view(shape)
+    return torch.frombuffer(data, dtype=dtype).as_strided(shape, strides)
 
 
 def _file_behind(array: np.ndarray[Any, Any]) -> tuple[Any, ...] | None:
