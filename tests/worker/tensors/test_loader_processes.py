@@ -14,7 +14,7 @@ import psutil
 import pytest
 import torch
 from message_facts import mentions
-from torch.utils.data import default_collate
+from torch.utils.data import DataLoader, default_collate
 from torch.utils.data._utils.collate import default_collate_fn_map
 from waiting import eventually, runs
 
@@ -151,6 +151,11 @@ class Meeting:
         return examples[0][1]
 
 
+def changes_its_examples(examples):
+    labels = [example.pop("label") for example in examples]
+    return labels, [example["pixels"].mul_(2).tolist() for example in examples]
+
+
 def with_a_function(examples):
     return {"count": torch.tensor(len(examples)), "later": lambda: 1}
 
@@ -259,6 +264,21 @@ def test_a_wrong_hint_changes_nothing(data, reading):
     plain, hinted = reading(data.Augmented(), 0), reading(data.Augmented(), 2)
     for ticket, hint in [(0, 7), (1, 1), (2, None), (3, 4), (4, 9)]:
         assert numbers(hinted, ticket, hint) == numbers(plain, ticket)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_what_collate_writes_to_stored_examples_does_not_reach_the_next_epoch(data, reading):
+    dataset = [{"pixels": torch.full((2,), float(index)), "label": index} for index in range(40)]
+    collate = data.changes_its_examples
+    batches = reading(dataset, 2, collate=collate)
+    for epoch in range(3):
+        tickets = [2 * epoch, 2 * epoch + 1]
+        sampler = [batches.indices(ticket) for ticket in tickets]
+        loader = DataLoader(
+            dataset, batch_sampler=sampler, collate_fn=collate, num_workers=1, multiprocessing_context="fork"
+        )
+        received = [batches.get(ticket, [ticket + 1, ticket + 2])[0].data for ticket in tickets]
+        assert received == list(loader)
 
 
 def test_a_stream_is_read_by_one_process_in_its_order(data, reading):

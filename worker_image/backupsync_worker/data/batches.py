@@ -177,7 +177,7 @@ class Batches:
                 "examples, and loader.dropLast drops incomplete mini-batches; lower batchSize"
             )
         else:
-            self._read = MapReader(dataset, seed)
+            self._read = MapReader(dataset, seed, isolates=custom is not None and self._loader.workers > 0)
         self._loaders_collate = custom is not None or self._length is None or not is_default_extended()
         """Whether the loader processes also collate. Otherwise they only read the examples."""
         self._pending: dict[_Key, list[Future[Any]]] = {}

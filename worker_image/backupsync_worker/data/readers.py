@@ -104,6 +104,9 @@ class MapReader:
 
     dataset: Any
     seed: int
+    isolates: bool = False
+    """Whether stored examples are copied, as `collate` may write to them. A DataLoader's processes forget
+    such writes after each epoch, but loader processes last for the whole job."""
 
     def __call__(self, task: Task | MicroBatchTask | BlocksQuestion | ReadTwice) -> Any:
         """Carry out a request.
@@ -118,13 +121,16 @@ class MapReader:
         if isinstance(task, MicroBatchTask):
             read = partial(self.get_items, task.indices)
             results = [seeded_read(self, read, self.seed, "data", task.ticket, task.start)]
-            if not task.is_only_one:
+            if self.isolates or not task.is_only_one:
                 isolate(results)
             return Fetched(results[0], task.examples, task.share)
         if not task.needed:
             return [None] * len(task.indices)
         read = partial(self._read_block, task.indices)
-        return seeded_read(self, read, self.seed, "data", task.ticket, task.block)
+        examples = seeded_read(self, read, self.seed, "data", task.ticket, task.block)
+        if self.isolates:
+            isolate(examples)
+        return examples
 
     def _read_block(self, indices: Sequence[int]) -> list[Any]:
         if getattr(self.dataset, "__getitems__", None) is None:
