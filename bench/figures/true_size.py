@@ -32,6 +32,9 @@ from figures.straggler_speedup import MACHINES
 GLOO: Final = "DDP over gloo"
 HOOK: Final = "DDP over gloo with bf16_compress_hook"
 LINK_LIMITED: Final = "DDP that only the link limits"
+GPU_THREADS: Final = {("rank", slow_motion.MAIN), ("worker", "backupsync-stag")}
+"""The threads that copy, measure and cast gradients are not slowed, because a GPU would do that work. Linux
+cuts a name after 15 characters."""
 FULL_SPEED_ITERATIONS: Final = 2
 """The first iterations allocate memory and start threads, which need not happen in slow motion."""
 WARM_UP_ITERATIONS: Final = {TEMPLATE: 6, GLOO: 3, HOOK: 3}
@@ -107,7 +110,7 @@ def manifest(case: Case) -> dict[str, Any]:
 def _processes(side: str, case: Case) -> tuple[list[Call], list[str]]:
     """Return the processes of a side, and the role of each."""
     if side == TEMPLATE:
-        run_launch = partial(slow_motion.call_with_slow_timers, case.slowdown, network.run_launch)
+        run_launch = partial(slow_motion.call_in_slow_motion, case.slowdown, network.run_launch)
         placed = network.place_job(manifest(case), aggregator_machine=0)
         calls = [network.on_machine(machine, run_launch, (launch,)) for machine, launch in placed]
         roles = [*["worker"] * case.machines, *["shard"] * case.machines, "aggregator"]
@@ -133,8 +136,7 @@ def _updates(side: str, case: Case, directory: Path) -> list[Update]:
 def _slow_down(limits: slow_motion.ThreadLimits, roles: Mapping[int, str], factor: int) -> None:
     for pid, role in roles.items():
         for thread in slow_motion.threads_of(pid):
-            is_gpu = role == "rank" and thread.name == slow_motion.MAIN  # it fills and casts DDP's buckets
-            limits.slow_down(thread, 1 if is_gpu else factor)
+            limits.slow_down(thread, 1 if (role, thread.name) in GPU_THREADS else factor)
 
 
 def _cpu_seconds(roles: Mapping[int, str]) -> defaultdict[str, float]:

@@ -10,12 +10,15 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Final, NamedTuple
+from unittest.mock import patch
 
 CPU_CONTROLLER: Final = Path("/sys/fs/cgroup/cpu")
 QUOTA_MICROSECONDS: Final = 1000
 """The smallest quota that the kernel accepts, and so the smoothest slowdown."""
 SHARES: Final = 2**18
 """The largest weight, so that other work on the host hardly delays the measured threads."""
+MACHINE_CPUS: Final = 16
+"""About as many as a worker and a shard have busy threads."""
 MAIN: Final = "main"
 TIMERS: Final = {
     "backupsync.zmq_client": "SLICE",
@@ -26,7 +29,7 @@ TIMERS: Final = {
     "backupsync_worker.telemetry.script_threads": "INTERVAL_SECONDS",
     "backupsync_worker.telemetry.step_timing": "_RESCAN_SECONDS",
 }
-"""The intervals of a job's periodic work, by module."""
+"""The intervals of a job's periodic work, by module. Unless they are slowed, it counts too often."""
 
 
 class Thread(NamedTuple):
@@ -67,13 +70,14 @@ class ThreadLimits:
             (group / "tasks").write_text(str(thread.id))
 
 
-def call_with_slow_timers(factor: int, function: Callable[..., int | None], *arguments: object) -> int | None:
-    """Run a process of a job, whose periodic work would otherwise count `factor` times."""
+def call_in_slow_motion(factor: int, function: Callable[..., int | None], *arguments: object) -> int | None:
+    """Run a process of a job with slowed timers, and with the threads that it starts on a large machine."""
     for module_name, name in TIMERS.items():
         module = import_module(module_name)
         setattr(module, name, factor * getattr(module, name))
     sys.setswitchinterval(factor * sys.getswitchinterval())
-    return function(*arguments)
+    with patch("os.cpu_count", lambda: MACHINE_CPUS):
+        return function(*arguments)
 
 
 def available() -> bool:

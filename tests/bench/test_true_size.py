@@ -1,5 +1,6 @@
 """The benchmarks of the template at real size: their jobs, their figures, and the limits of threads."""
 
+import inspect
 import subprocess
 from importlib import import_module
 from pathlib import Path
@@ -9,6 +10,7 @@ import pytest
 from backupsync.launch_config import ShardLaunch
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Iteration
+from backupsync_worker.tensors.gradient_push import GradientPush
 
 
 @pytest.fixture
@@ -62,6 +64,10 @@ def test_the_job_is_the_template_with_the_threads_of_a_pod(bench, true_size):
     assert (spec.training.optimizer.name, spec.training.autocast) == ("AdamW", "bfloat16")
     launches = [launch for _, launch in bench("harness.network_namespaces").place_job(job)]
     assert [launch.threads for launch in launches if isinstance(launch, ShardLaunch)] == [4] * 4
+
+
+def test_the_thread_that_stands_for_a_workers_gpu_exists(true_size):
+    assert f'"{dict(true_size.GPU_THREADS)["worker"]}' in inspect.getsource(GradientPush)
 
 
 def test_the_timers_that_are_slowed_exist(bench):
