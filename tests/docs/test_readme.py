@@ -39,6 +39,14 @@ def test_the_makefile_has_the_targets_that_are_named():
     assert set() < set(re.findall(r"(?:\$ |`)make ([\w-]+)", README)) <= set(targets)
 
 
+def test_the_introduction_has_the_guides_figures_for_real_models_on_eight_machines():
+    guide = (ROOT / "docs/guide/performance.md").read_text(encoding="utf-8")
+    introduction, _, _ = README.partition("## See a slow pod replaced")
+    figures = re.findall(r"(?m)^\| \S+ \| 8, .* \*\*(\S+)\*\* \|$", guide)
+    assert len(figures) == 4
+    assert [figure for figure in figures if figure not in introduction] == []
+
+
 @pytest.mark.parametrize(
     ("heading", "pattern"),
     [
