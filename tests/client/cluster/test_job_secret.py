@@ -98,7 +98,7 @@ def test_what_counts_as_a_password(address, hidden):
 
 def test_tokens_reach_the_workers_and_only_the_secret_holds_them(fake):
     Path("requirements.txt").write_text(f"--extra-index-url {INDEX}\n-r more.list\n-r public.txt\n")
-    Path("more.list").write_text(f"-i https://MADE-UP-4@host/simple\n{LIBRARY}\n", encoding="utf-16")
+    Path("more.list").write_text(f"-i https://MADE-UP-4@host/simple\n{LIBRARY}\n", encoding="utf-8-sig")
     Path("public.txt").write_text("--pre\npeft\n")
     text = "MADE-UP $(HF_TOKEN) $$ $ é\n"
     result = submit(
@@ -122,7 +122,7 @@ def test_tokens_reach_the_workers_and_only_the_secret_holds_them(fake):
 
 
 def test_a_requirements_file_with_a_password_stays_here_even_if_it_is_not_used(fake):
-    Path("requirements-dev.txt").write_text(f"# {INDEX}\n")
+    Path("requirements-dev.txt").write_text(f"# {INDEX}\n", encoding="utf-16")
     Path("private.txt").write_text(LIBRARY.replace("MADE-", "MADE-\\\n"))
     Path("corpus.txt").write_text("An address looks like ftp://user:password@host.")
     assert submit().exit_code == 0
