@@ -68,7 +68,7 @@ explore: setup ## Run the property tests repeatedly with fresh seeds (MINUTES=10
 coverage: setup ## Report the branch coverage of the tests in one process, also in out/coverage/index.html
 	@$(MAKE) --no-print-directory test ARGS='--fast-seconds=6 $(PACKAGES_TO_COVER:%=--cov=%) --cov-branch --cov-report=term --cov-report=html:out/coverage $(ARGS)'
 
-mutate: setup ## List small changes to the decision logic that no test notices (MINUTES=10, WHERE=backupsync/waiting)
+mutate: setup ## List small changes to the decision logic that no test notices (MINUTES=10, WHERE=backupsync/analysis/waiting)
 	$(BIN)/python tests/mutate.py $(if $(MINUTES),--minutes=$(MINUTES)) $(WHERE) $(ARGS)
 
 parity: setup ## Check that public architectures train as in a plain PyTorch loop, and run the large examples

@@ -57,7 +57,7 @@ from programs.slowness_patterns import DDP_PATTERNS, PATTERNS, SERVER_PATTERNS
 from rich.console import Console
 from rich.table import Table
 
-from backupsync.markdown import markdown_table
+from backupsync.runtime.markdown import markdown_table
 
 
 class Benchmark(NamedTuple):

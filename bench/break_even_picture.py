@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.spec import StragglerSpec
-from backupsync.stragglers.break_even import PRICE_MULTIPLE
 from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
 from backupsync_client.simulate import FIRST_SEED, JobShape, backupsync_rule
 from backupsync_client.simulate.comparison import Simulation

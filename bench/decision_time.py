@@ -12,7 +12,7 @@ from typing import Final
 from typing_extensions import override
 
 from backupsync.inject import Profile
-from backupsync.markdown import markdown_table
+from backupsync.runtime.markdown import markdown_table
 from backupsync.spec import StragglerSpec
 from backupsync_client.simulate import JobShape, Rule, Setting, simulate
 from backupsync_client.simulate.job_model import Block

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import yaml
 
-from backupsync.markdown import markdown_table
+from backupsync.runtime.markdown import markdown_table
 
 ROOT: Final = Path(__file__).parents[1]
 CRD: Final = ROOT / "charts" / "backupsync" / "files" / "crd.yaml"

@@ -700,7 +700,7 @@ spec:
                   description: What a job with a chief has stored about it. The operator no longer writes it.
                   type: object
                   x-kubernetes-preserve-unknown-fields: true
-                # The next seven get their fields from backupsync/status_fields.py. Listed here are only the deviations
+                # The next seven get their fields from backupsync/protocol/status_fields.py. Listed here are only the deviations
                 # from the defaults in crd.py (null removes a key), and the fields that only kubectl shows.
                 workers:
                   properties:

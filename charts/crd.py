@@ -1,8 +1,8 @@
 """Generates the CRD: `python charts/crd.py`.
 
 The fields of `spec` come from the models in `backupsync/spec`, and most of `status` from
-`backupsync/status_fields.py`. `crd-frame.yaml` adds printer columns, validation rules and the rest, and
-`crd_rules.py` the rules that are generated.
+`backupsync/protocol/status_fields.py`. `crd-frame.yaml` adds printer columns, validation rules and the rest,
+and `crd_rules.py` the rules that are generated.
 """
 
 import ast
@@ -14,8 +14,16 @@ from typing import Any, Final
 import yaml
 from msgspec import inspect as types
 
+from backupsync.protocol.status_fields import (
+    Aggregator,
+    AppliedRule,
+    JobTime,
+    Member,
+    Progress,
+    Shard,
+    Workers,
+)
 from backupsync.spec import BackupSyncJob, defaults
-from backupsync.status_fields import Aggregator, AppliedRule, JobTime, Member, Progress, Shard, Workers
 from charts import crd_rules
 
 HERE: Final = Path(__file__).parent

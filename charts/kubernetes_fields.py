@@ -9,7 +9,7 @@ from typing import Any, Final
 from kubernetes.client import models
 from pydantic import BaseModel
 
-TARGET: Final = Path(__file__).parents[1] / "backupsync" / "kube" / "fields.json"
+TARGET: Final = Path(__file__).parents[1] / "backupsync" / "planner" / "kube" / "fields.json"
 ROOTS: Final = (models.V1ObjectMeta, models.V1PodSpec, models.V1PersistentVolumeClaimSpec)
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import yaml
 
-from backupsync.markdown import markdown_table
+from backupsync.runtime.markdown import markdown_table
 
 ROOT: Final = Path(__file__).parents[1]
 CHART: Final = ROOT / "charts" / "backupsync"

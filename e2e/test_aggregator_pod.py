@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.trace import Header, Resumed, Summary
 from support.api import name_of
 from support.job import alive, attempt_of, uids

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import Object, name_of, path_of
 from support.job import Job
 from support.manifest import endless

@@ -5,7 +5,7 @@ import secrets
 
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import Object, name_of
 from support.job import Job, uids
 from support.manifest import PROGRAMS, endless

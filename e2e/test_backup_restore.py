@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.trace import Resumed
 from backupsync_client.cluster import Client
 from support.api import Object

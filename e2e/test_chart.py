@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from cluster import Cluster, tools
 from support.api import Api, Object
 from support.helm import helm

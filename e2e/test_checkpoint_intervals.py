@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.control_api import CheckpointIntervals
+from backupsync.protocol.control_api import CheckpointIntervals
 from support.api import name_of
 from support.cli import Cli
 from support.job import Job, uids

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.kube.checkpoint_storage import requested_size
+from backupsync.planner.kube.checkpoint_storage import requested_size
 from cluster.storage import CLASS
 from support.cli import Cli
 from support.job import uids

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import Object, name_of
 from support.cli import Cli
 from support.fault_injection import FaultInjector

@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from backupsync.control_api import AggregatorStatus, Desired, DesiredMember
-from backupsync.kube import names
+from backupsync.planner.kube import names
+from backupsync.protocol.control_api import AggregatorStatus, Desired, DesiredMember
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import decode_final_status
 from support.api import Api, Object, name_of
@@ -23,7 +23,7 @@ STRANGE_UID = 1234567
 CONTROL_REQUEST = """
 import sys, urllib.request
 from pathlib import Path
-from backupsync.launch_config import control_token
+from backupsync.protocol.launch_config import control_token
 token = control_token(bytes.fromhex(Path(sys.argv[1]).read_text().strip()))
 request = urllib.request.Request(f"http://127.0.0.1:{sys.argv[2]}/control", data=sys.stdin.buffer.read())
 request.add_header("Authorization", f"Bearer {token}")

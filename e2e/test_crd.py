@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.spec import parse_manifest
 from backupsync.spec.ddp import FIXED_SIZE
 from backupsync.spec.retired import UPGRADE_STEP

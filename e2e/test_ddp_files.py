@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.distributed.checkpoint.state_dict_loader import load
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.cli import Cli
 from support.job import Job, alive, rank_of
 from support.namespace import Namespace

@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.cli import Cli
 from support.ddp import ddp_manifest, message_of
 from support.fault_injection import FaultInjector

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from backupsync import reasons
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import Object, name_of
 from support.cli import Cli
 from support.job import Job

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from backupsync import reasons
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import Object
 from support.cli import Cli
 from support.fault_injection import FaultInjector

@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 import backupsync
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import Api
 from support.cli import Cli
 from support.helm import helm

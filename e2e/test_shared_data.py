@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.kube import names
-from backupsync.kube.security_context import USER
-from backupsync.kube.shared_claims import CHANGE, PERMISSIONS_ANNOTATION
+from backupsync.planner.kube import names
+from backupsync.planner.kube.security_context import USER
+from backupsync.planner.kube.shared_claims import CHANGE, PERMISSIONS_ANNOTATION
 from support.api import Object
 from support.cli import Cli
 from support.manifest import PROGRAMS, job_manifest, merged, pod_template, worker_template

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import Api, Object, name_of
 from support.cpu_throttling import Throttler
 from support.fault_injection import FaultInjector

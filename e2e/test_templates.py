@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.cli import Cli
 from support.ddp import resumed_at
 from support.namespace import Namespace

@@ -5,7 +5,7 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.trace import Iteration, Resumed
 from support.api import Object
 from support.ddp import message_of, training_job

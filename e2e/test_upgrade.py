@@ -11,8 +11,8 @@ import torch
 from safetensors.torch import load_file
 
 from backupsync import reasons
-from backupsync.control_api import CheckpointIntervals
-from backupsync.kube import names
+from backupsync.planner.kube import names
+from backupsync.protocol.control_api import CheckpointIntervals
 from backupsync.spec.retired import UPGRADE_STEP
 from support.api import Object, name_of
 from support.cli import Cli

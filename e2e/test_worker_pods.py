@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import ApiError, Object, name_of, path_of
 from support.cli import Cli
 from support.fault_injection import FaultInjector

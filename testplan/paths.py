@@ -16,7 +16,7 @@ _SHARD_TESTS: Final = (
     "tests/aggregator/shard/ tests/*/test_shard* e2e/test_shard* e2e/test_outages.py e2e/test_finetune.py"
 )
 _STRAGGLER_TESTS: Final = (
-    "tests/*straggler* tests/backupsync/waiting/ tests/client/simulate/ "
+    "tests/*straggler* tests/backupsync/analysis/waiting/ tests/client/simulate/ "
     "e2e/test_straggler* e2e/test_break_even.py e2e/test_slow_* e2e/test_suspected_nodes.py"
 )
 TESTS_BY_PATH: Final = {
@@ -35,18 +35,23 @@ TESTS_BY_PATH: Final = {
     f"{_AGGREGATOR}/shard/": _SHARD_TESTS,
     "backupsync/": "tests/backupsync/ tests/acceptance/ tests/client/",
     "backupsync/ddp/": _DDP_TESTS,
-    "backupsync/kube/": "tests/backupsync/kube/ tests/operator/ tests/client/cluster/ e2e/test_cli.py",
-    "backupsync/lifecycle/": (
-        "tests/backupsync/lifecycle/ tests/operator/ tests/client/local/test_local_* tests/*_faults.py "
-        "e2e/test_job_lifecycle.py e2e/test_node_failures.py e2e/test_worker_pods.py e2e/test_ddp_* "
-        "e2e/test_termination_notices.py e2e/test_redistribution.py e2e/test_outages.py e2e/test_upgrade.py"
+    "backupsync/planner/kube/": (
+        "tests/backupsync/planner/kube/ tests/operator/ tests/client/cluster/ e2e/test_cli.py"
+    ),
+    "backupsync/planner/lifecycle/": (
+        "tests/backupsync/planner/lifecycle/ tests/operator/ tests/client/local/test_local_* "
+        "tests/*_faults.py e2e/test_job_lifecycle.py e2e/test_node_failures.py e2e/test_worker_pods.py "
+        "e2e/test_ddp_* e2e/test_termination_notices.py e2e/test_redistribution.py e2e/test_outages.py "
+        "e2e/test_upgrade.py"
     ),
     "backupsync/spec/": (
         "tests/backupsync/spec/ tests/client/cli/ tests/*bad_input* e2e/test_invalid_* e2e/test_crd.py"
     ),
-    "backupsync/stragglers/": _STRAGGLER_TESTS,
-    "backupsync/waiting/": _STRAGGLER_TESTS,
-    "backupsync/wire/": "tests/backupsync/wire/ tests/aggregator/ tests/worker/test_* e2e/test_upgrade.py",
+    "backupsync/planner/stragglers/": _STRAGGLER_TESTS,
+    "backupsync/analysis/waiting/": _STRAGGLER_TESTS,
+    "backupsync/protocol/wire/": (
+        "tests/backupsync/protocol/wire/ tests/aggregator/ tests/worker/test_* e2e/test_upgrade.py"
+    ),
     "bench/": "tests/bench/",
     "charts/": ("tests/chart/ tests/alerts/ e2e/test_chart.py e2e/test_crd.py e2e/test_release.py"),
     "client/": "tests/client/ tests/acceptance/test_answers.py",

@@ -29,8 +29,8 @@ if etag_seconds := os.environ.get("HF_HUB_ETAG_TIMEOUT"):
 # The lowest dependency versions are tested without the Kubernetes client, which needs newer ones.
 EXTRAS = {
     "operator": "kopf",
-    "backupsync/lifecycle/test_planner_node_failures.py": "kopf",
-    "backupsync/lifecycle/test_planner_quota.py": "kopf",
+    "backupsync/planner/lifecycle/test_planner_node_failures.py": "kopf",
+    "backupsync/planner/lifecycle/test_planner_quota.py": "kopf",
     "stores": "moto",
     "fakes": "aiohttp",
     "client/cluster": "kubernetes",

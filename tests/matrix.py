@@ -2,8 +2,8 @@
 
 Each row gets its own virtual environment (.venv-3.12, .venv-lowest, ...) of some 5 GB, which is kept unless
 --remove is given. Prints a table, and exits with 1 if any row failed or its Python is missing.
-One row: `make test-all ROWS=lowest`; part of the suite: `make test-all ARGS="-x tests/backupsync/wire"` or
-`ARGS=--suite=gpu`.
+One row: `make test-all ROWS=lowest`; part of the suite: `make test-all ARGS="-x
+tests/backupsync/protocol/wire"` or `ARGS=--suite=gpu`.
 """
 
 import argparse

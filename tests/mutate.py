@@ -28,11 +28,11 @@ ROOT = Path(__file__).resolve().parent.parent
 IMPORT_ROOTS = (".", "aggregator_image", "client", "operator", "worker_image")
 DECISION_LOGIC = (
     "aggregator_image/backupsync_aggregator/round",
-    "backupsync/balancing.py",
+    "backupsync/analysis/balancing.py",
     "backupsync/ddp",
-    "backupsync/lifecycle",
-    "backupsync/stragglers",
-    "backupsync/waiting",
+    "backupsync/planner/lifecycle",
+    "backupsync/planner/stragglers",
+    "backupsync/analysis/waiting",
 )
 OPERATORS = (
     "NumberReplacer",
@@ -79,7 +79,7 @@ def mirrored_tests(source: Path) -> Path:
     if parts[0] != "backupsync":
         parts = (parts[1].removeprefix("backupsync_"), *parts[2:])
     mirror = Path("tests", *parts)
-    if len(parts) == 2 and (ROOT / mirror.parent / f"test_{mirror.name}.py").exists():
+    if len(parts) <= 3 and (ROOT / mirror.parent / f"test_{mirror.name}.py").exists():
         return mirror.parent / f"test_{mirror.name}.py"
     return next(folder for folder in (mirror, *mirror.parents) if (ROOT / folder).is_dir())
 
@@ -198,7 +198,9 @@ def main() -> None:
     sources = options.where or [Path(source) for source in DECISION_LOGIC]
     for source in sources:
         if source.is_absolute() or not (ROOT / source).exists():
-            parser.error(f"{source} is not a path in the repository; give one such as backupsync/waiting")
+            parser.error(
+                f"{source} is not a path in the repository; give one such as backupsync/analysis/waiting"
+            )
     seed = random.randrange(10_000) if options.seed is None else options.seed
 
     with tempfile.TemporaryDirectory() as directory:

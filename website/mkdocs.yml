@@ -92,7 +92,7 @@ nav:
       - Benchmarks: repository/bench/README.md
       - repository/bench/results.md
       - repository/bench/paper/results.md
-      - repository/backupsync/wire/README.md
+      - repository/backupsync/protocol/wire/README.md
       - Architecture decisions: adr/
 
 theme:

@@ -5,7 +5,7 @@ from backupsync.runtime.import_path import standard_library_first
 if __name__ == "__main__":
     standard_library_first()
     from backupsync.errors import BackupSyncError
-    from backupsync.launch_config import AggregatorLaunch, from_environment
+    from backupsync.protocol.launch_config import AggregatorLaunch, from_environment
     from backupsync.runtime import process
     from backupsync.runtime.crash_output import list_no_modules
 

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from typing import Final
 
 from backupsync import reasons
-from backupsync.backup_advisor import MIN_SPEEDUP, advise
-from backupsync.control_api import SplitChoice
-from backupsync.gradient_noise import MAX_NOISE_SCALE
+from backupsync.analysis.backup_advisor import MIN_SPEEDUP, advise
+from backupsync.analysis.gradient_noise import MAX_NOISE_SCALE
+from backupsync.protocol.control_api import SplitChoice
 from backupsync.report.advisor_inputs import StepStatsCollector
 from backupsync.spec import Choose, JobSpec
 from backupsync.trace import Line, Resized

@@ -16,9 +16,9 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 import msgspec
 
-from backupsync.control_api import SHARD_LOST, AggregatorStatus, Desired, LiveSettings
-from backupsync.file_status import is_file
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.protocol.control_api import SHARD_LOST, AggregatorStatus, Desired, LiveSettings
+from backupsync.protocol.launch_config import AggregatorLaunch
+from backupsync.runtime.file_status import is_file
 from backupsync.upload import archive
 from backupsync_aggregator.network.connection_limits import CONNECTION_LIMIT
 from backupsync_aggregator.network.transport import CannotBind, has_dual_stack

@@ -11,12 +11,12 @@ import zmq
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import Desired, LiveSettings
-from backupsync.launch_config import PodGracePeriods
+from backupsync.protocol.control_api import Desired, LiveSettings
+from backupsync.protocol.launch_config import PodGracePeriods
+from backupsync.protocol.wire.frames import Rejected
 from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import WireSpec
-from backupsync.wire.frames import Rejected
 from backupsync_aggregator.checkpoints.grace_period import eviction_seconds
 from backupsync_aggregator.checkpoints.interval import PreemptionSchedule
 from backupsync_aggregator.checkpoints.saver import Saver

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import msgspec
 
-from backupsync.control_api import Desired
+from backupsync.analysis.metrics.window_builder import WindowBuilder
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import AggregatorLaunch, pod_storage
-from backupsync.metrics.window_builder import WindowBuilder
+from backupsync.protocol.control_api import Desired
+from backupsync.protocol.launch_config import AggregatorLaunch, pod_storage
 from backupsync.runtime.library_versions import versions
 from backupsync.spec import JobSpec, Mode
 from backupsync.trace import Header

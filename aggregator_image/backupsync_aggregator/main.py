@@ -13,10 +13,10 @@ from setproctitle import setproctitle
 from backupsync.checkpoints.layout import ClaimOwner, trace_file
 from backupsync.checkpoints.object_store import StoreError
 from backupsync.errors import BackupSyncError, CheckpointError, Fenced
-from backupsync.file_status import is_dir
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.file_status import is_dir
 from backupsync.runtime.process import TooFewFiles, raise_open_file_limit, require_open_files
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import JobSpec

@@ -3,13 +3,13 @@
 import logging
 from typing import Final
 
-from backupsync.memory_needs import MEBIBYTE, MemoryNeeds
+from backupsync.analysis.memory_needs import MEBIBYTE, MemoryNeeds
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema
 from backupsync.runtime.process import memory_limit_bytes
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.short_forms import auto_shard_count, with_shards
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.store.memory_estimate import copy_fits, estimate_memory
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 

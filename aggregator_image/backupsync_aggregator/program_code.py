@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from backupsync.launch_config import ServerLaunch
+from backupsync.protocol.launch_config import ServerLaunch
 from backupsync.runtime.import_path import prepend_import_path
 from backupsync.runtime.program_digests import ProgramFiles
 from backupsync.runtime.working_directory import OWN_DIRECTORY

@@ -6,11 +6,11 @@ from typing import Final, Literal, get_args, get_origin
 
 from msgspec import Struct, structs
 
-from backupsync.control_api import AggregatorStatus, SlowdownCause
+from backupsync.analysis.waiting import causes
 from backupsync.ddp import hang_causes
+from backupsync.protocol.control_api import AggregatorStatus, SlowdownCause
+from backupsync.protocol.wire.messages import RefusalCode
 from backupsync.reasons import groups
-from backupsync.waiting import causes
-from backupsync.wire.messages import RefusalCode
 
 HIDDEN: Final = "(shown only with the job's token)"
 """Replaces a text. It is not empty, because an empty message means that there is no problem."""

@@ -9,7 +9,13 @@ from typing import Any, Final
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import (
+from backupsync.analysis.run_warnings import RunContext, warnings_for
+from backupsync.analysis.run_warnings.checks import SUMMED_UP
+from backupsync.analysis.run_warnings.counters import RankOutcomes, RunCounters
+from backupsync.analysis.waiting.common_delays import CAUSE_OF_PART
+from backupsync.analysis.waiting.totals import TimeBreakdown
+from backupsync.ddp.hangs import HANG_SECONDS, MAY_BE_NORMAL
+from backupsync.protocol.control_api import (
     AggregatorStatus,
     CheckpointIntervals,
     LiveSettings,
@@ -18,17 +24,11 @@ from backupsync.control_api import (
     ShardSilence,
     VirtualStatus,
 )
-from backupsync.ddp.hangs import HANG_SECONDS, MAY_BE_NORMAL
-from backupsync.formatting import format_duration
-from backupsync.launch_config import PodGracePeriods
+from backupsync.protocol.launch_config import PodGracePeriods
+from backupsync.protocol.status_fields import GAP_NOT_CLOSING
 from backupsync.reasons import Remark
-from backupsync.run_warnings import RunContext, warnings_for
-from backupsync.run_warnings.checks import SUMMED_UP
-from backupsync.run_warnings.counters import RankOutcomes, RunCounters
-from backupsync.status_fields import GAP_NOT_CLOSING
+from backupsync.runtime.formatting import format_duration
 from backupsync.trace import Unsaved
-from backupsync.waiting.common_delays import CAUSE_OF_PART
-from backupsync.waiting.totals import TimeBreakdown
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.grace_period import grace_warning
 from backupsync_aggregator.checkpoints.saver import Saver

@@ -5,11 +5,11 @@ from typing import Literal
 
 from msgspec import UNSET, UnsetType
 
-from backupsync.batch_ranges import LengthGrouping, OrderKind
+from backupsync.protocol.batch_ranges import LengthGrouping, OrderKind
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.schema import Schema, shared_buffers
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync.spec import WireSpec
-from backupsync.wire import messages as wire
-from backupsync.wire.schema import Schema, shared_buffers
-from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.checkpoints.tensor_files import Tensors
 from backupsync_aggregator.network.peers import Lease, Peer, Peers
 from backupsync_aggregator.network.transport import Sender, delta_messages

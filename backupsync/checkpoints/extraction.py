@@ -9,7 +9,7 @@ from backupsync.checkpoints.layout import AGGREGATOR_STATE, AVERAGED, DOCUMENT, 
 from backupsync.checkpoints.model_metadata import RUN_KEY, origin_metadata
 from backupsync.checkpoints.safetensors_file import Damaged, extract_model
 from backupsync.checkpoints.shard_files import is_sharded, merge_shard_files
-from backupsync.file_status import exists, is_file
+from backupsync.runtime.file_status import exists, is_file
 
 
 def extract_models(checkpoint: Path, scratch: Path, names: Iterable[str], run: str | None = None) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from backupsync.checkpoints.layout import ITERATION_KEY
-from backupsync.wire.messages import LOCAL_PARAMETER_SUMS, LOCAL_PARAMETERS
+from backupsync.protocol.wire.messages import LOCAL_PARAMETER_SUMS, LOCAL_PARAMETERS
 
 SEED_KEY: Final = "backupsync.seed"
 """The key for the job's `training.seed` in a model file. It is stored, and must not change."""

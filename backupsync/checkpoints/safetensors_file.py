@@ -17,7 +17,7 @@ from backupsync.checkpoints.layout import BEST_KEY, ITERATION_KEY, state_key_pre
 from backupsync.checkpoints.model_metadata import RUN_KEY
 from backupsync.checkpoints.shard_files import ELEMENT_BYTES, in_aligned_order, safetensors_header
 from backupsync.errors import CheckpointError
-from backupsync.wire.schema import is_program_state
+from backupsync.protocol.wire.schema import is_program_state
 
 _LARGEST_HEADER: Final = 100_000_000
 """The largest header of a safetensors file that is accepted, in bytes, as in the safetensors library."""

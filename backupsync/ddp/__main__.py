@@ -8,7 +8,7 @@ from pathlib import Path
 
 from backupsync.ddp import enable
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_file
+from backupsync.runtime.file_status import is_file
 
 
 def _parser() -> argparse.ArgumentParser:

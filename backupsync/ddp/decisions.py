@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from backupsync.ddp.history import History
 from backupsync.ddp.policies import TOLERANCE, Arrival, IterationTime, Policy, Throughput
 from backupsync.ddp.timeline import Skips, Timeline, Work
+from backupsync.protocol.wire.ddp_messages import Decision, Done, Pace, Ready
 from backupsync.spec import SkipPolicy
-from backupsync.wire.ddp_messages import Decision, Done, Pace, Ready
 
 WARM_UP: Final = 2
 """The iterations after a start in which nothing is skipped, while the ranks' times are measured."""

@@ -7,15 +7,15 @@ from statistics import fmean, median
 from typing import Final
 
 from backupsync import reasons
+from backupsync.analysis.run_warnings.counters import RunningStats
+from backupsync.analysis.waiting.causes import CAUSES
+from backupsync.analysis.waiting.steps import MAX_SIZE_EXPONENT
 from backupsync.ddp.decisions import Decider, Update
 from backupsync.ddp.history import RankHistory
 from backupsync.ddp.timeline import Work
-from backupsync.formatting import format_duration
+from backupsync.protocol.wire.ddp_messages import Done, Wait
 from backupsync.reasons import Remark
-from backupsync.run_warnings.counters import RunningStats
-from backupsync.waiting.causes import CAUSES
-from backupsync.waiting.steps import MAX_SIZE_EXPONENT
-from backupsync.wire.ddp_messages import Done, Wait
+from backupsync.runtime.formatting import format_duration
 
 _MIN_ITERATIONS: Final = 5
 """The iterations that must show a problem before it is reported, so that a single event causes no warning."""

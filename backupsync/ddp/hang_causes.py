@@ -5,7 +5,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from itertools import chain, combinations
 from typing import Final, NamedTuple
 
-from backupsync.wire.ddp_messages import Counts, Position
+from backupsync.protocol.wire.ddp_messages import Counts, Position
 
 Positions = Mapping[int, Position]
 

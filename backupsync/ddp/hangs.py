@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
+from backupsync.analysis.waiting.totals import name_ranks
 from backupsync.ddp.hang_causes import (
     CAUSES,
     Positions,
@@ -17,11 +18,10 @@ from backupsync.ddp.hang_causes import (
     unfinished_gpu_work,
     waiting_ranks,
 )
-from backupsync.formatting import format_count, format_duration
-from backupsync.silence import SilenceTimer
-from backupsync.status_fields import Hang
-from backupsync.waiting.totals import name_ranks
-from backupsync.wire.ddp_messages import IDLE_SECONDS, Counts, Heartbeat, Position
+from backupsync.protocol.silence import SilenceTimer
+from backupsync.protocol.status_fields import Hang
+from backupsync.protocol.wire.ddp_messages import IDLE_SECONDS, Counts, Heartbeat, Position
+from backupsync.runtime.formatting import format_count, format_duration
 
 HANG_SECONDS: Final = 60.0
 """The shortest hang. A shorter wait is common in a healthy job, as while one rank saves."""

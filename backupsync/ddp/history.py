@@ -9,9 +9,9 @@ from itertools import chain
 from statistics import fmean, median, median_low
 from typing import Final, NamedTuple
 
+from backupsync.analysis.waiting.time_per_example import MIN_SECONDS
 from backupsync.ddp.timeline import Pass, Skips, Timeline
-from backupsync.waiting.time_per_example import MIN_SECONDS
-from backupsync.wire.ddp_messages import Done
+from backupsync.protocol.wire.ddp_messages import Done
 
 WINDOW: Final = 8
 """The number of recent iterations from which it is judged whether skipping backward passes saves time."""

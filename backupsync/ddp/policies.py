@@ -7,10 +7,10 @@ from itertools import islice
 from statistics import fmean, median
 from typing import ClassVar, Final, NamedTuple
 
+from backupsync.analysis.waiting.time_per_example import MIN_SECONDS, pays
 from backupsync.ddp.history import History
 from backupsync.ddp.timeline import Skips, Timeline, Work
-from backupsync.waiting.time_per_example import MIN_SECONDS, pays
-from backupsync.wire.ddp_messages import Ready
+from backupsync.protocol.wire.ddp_messages import Ready
 
 TOLERANCE: Final = 0.1
 """Under the policy IterationTime, the fraction of an iteration by which a rank may trail the N-th worker."""

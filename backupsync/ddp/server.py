@@ -11,21 +11,21 @@ from typing import Final
 from msgspec import UNSET, structs
 
 from backupsync import reasons
+from backupsync.analysis.metrics.families import Placement
+from backupsync.analysis.waiting.attribution import WaitAnalyzer
 from backupsync.ddp.decisions import WARM_UP, Decider, Update
 from backupsync.ddp.findings import Findings
 from backupsync.ddp.hangs import HangDetector, Note
 from backupsync.ddp.supervisors import Supervisors
 from backupsync.ddp.timeline import Work
-from backupsync.metrics.families import Placement
+from backupsync.protocol.status_fields import Hang
+from backupsync.protocol.wire import ddp_messages as wire
+from backupsync.protocol.wire.auth import Authenticator
+from backupsync.protocol.wire.frames import Buffer, Rejected, decode, encode
+from backupsync.protocol.wire.messages import Outcome, Reason, RefusalCode, Refused
 from backupsync.reasons import Remark
 from backupsync.spec import SkipPolicy
-from backupsync.status_fields import Hang
 from backupsync.trace import Gradient, Iteration, Line, Loss, Membership, Noticed
-from backupsync.waiting.attribution import WaitAnalyzer
-from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import Authenticator
-from backupsync.wire.frames import Buffer, Rejected, decode, encode
-from backupsync.wire.messages import Outcome, Reason, RefusalCode, Refused
 
 _MAX_CHALLENGES: Final = 4096
 """The most authentication handshakes with ranks that may be in progress at a time."""

@@ -17,16 +17,16 @@ from typing import IO, Final
 import msgspec
 import zmq
 
+from backupsync.analysis.waiting.causes import SLOW_MACHINE
+from backupsync.analysis.waiting.totals import Finding, name_ranks
 from backupsync.ddp.server import RankServer
 from backupsync.ddp.standalone_metrics import PORT_VARIABLE, MetricsEndpoint, parse_port
 from backupsync.ddp.totals import SkipTotals
-from backupsync.launch_config import OBSERVE_VARIABLE
+from backupsync.protocol.launch_config import OBSERVE_VARIABLE
+from backupsync.protocol.wire.frames import Buffer, Rejected
 from backupsync.spec import SkipPolicy
 from backupsync.trace import Line, Noticed, Waiting
 from backupsync.trace.files import encode
-from backupsync.waiting.causes import SLOW_MACHINE
-from backupsync.waiting.totals import Finding, name_ranks
-from backupsync.wire.frames import Buffer, Rejected
 
 JOB: Final = "standalone"
 LAST_REPORTS_SECONDS: Final = 2.0

@@ -8,10 +8,10 @@ from typing import Final
 
 from prometheus_client import start_http_server
 
+from backupsync.analysis.metrics.common import CommonMetrics
+from backupsync.analysis.metrics.window_builder import WindowBuilder
+from backupsync.analysis.run_warnings import RunCounters
 from backupsync.ddp.server import RankServer
-from backupsync.metrics.common import CommonMetrics
-from backupsync.metrics.window_builder import WindowBuilder
-from backupsync.run_warnings import RunCounters
 from backupsync.spec.stragglers import WindowSpec
 from backupsync.trace import Gradient, Iteration, Line, Membership, Waiting
 

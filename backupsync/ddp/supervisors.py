@@ -9,8 +9,8 @@ from typing import Final
 
 from msgspec import structs
 
-from backupsync.control_api import DesiredGroup, SupervisorStatus
-from backupsync.wire import ddp_messages as wire
+from backupsync.protocol.control_api import DesiredGroup, SupervisorStatus
+from backupsync.protocol.wire import ddp_messages as wire
 
 STEP_WAIT_ITERATIONS: Final = 10
 """How many iterations a request to stop waits for the step to end. A longer step is an evaluation or a hang,

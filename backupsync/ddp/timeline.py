@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import NamedTuple
 
-from backupsync.waiting.steps import Step
-from backupsync.wire.ddp_messages import Done, Wait
+from backupsync.analysis.waiting.steps import Step
+from backupsync.protocol.wire.ddp_messages import Done, Wait
 
 Skips = Mapping[int, Collection[int]]
 """By rank, the indexes within an iteration of the backward passes that are skipped."""

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from backupsync.formatting import format_count, format_duration, percent
+from backupsync.analysis.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.reasons import Remark
-from backupsync.run_warnings import RunContext, RunCounters, warnings_for
+from backupsync.runtime.formatting import format_count, format_duration, percent
 from backupsync.spec import SkipPolicy
 
 _MIN_SAVING: Final = 0.01

@@ -10,7 +10,7 @@ from itertools import islice, product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from backupsync.bounded_reading import read_bounded
+from backupsync.runtime.bounded_reading import read_bounded
 
 _DELIMITERS: Final[tuple[str, ...]] = (",", ";", "\t", "|")
 _HEADER_SEARCH_LINES: Final = 20

@@ -14,8 +14,8 @@ from torch.optim import Optimizer
 from backupsync.errors import ProgramError
 from backupsync.optim.optimizer import IMPLEMENTATION, fastest, step, uncompiled
 from backupsync.optim.plain_values import from_plain_settings
+from backupsync.protocol.wire.optimizer_description import DescribedOptimizer, OptimizerDescription
 from backupsync.spec.training import ELEMENTWISE
-from backupsync.wire.optimizer_description import DescribedOptimizer, OptimizerDescription
 
 TORCH_MODULE: Final = "torch.optim"
 """The module that a description names for each of torch's own classes."""

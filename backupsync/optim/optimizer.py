@@ -11,9 +11,9 @@ import torch
 
 from backupsync.checkpoints.state_dict_keys import current_name
 from backupsync.optim.arguments import number, numbers, subclasses
+from backupsync.protocol.wire.messages import TensorEntry
 from backupsync.spec import OptimizerSpec
 from backupsync.spec.training import ParameterGroup
-from backupsync.wire.messages import TensorEntry
 
 KIND: Final = "kind"
 """The key under which a parameter group names its own optimizer class."""

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from backupsync.markdown import markdown_table
+from backupsync.runtime.markdown import markdown_table
 from backupsync.spec import features
 from backupsync.spec.features import Feature, On
 

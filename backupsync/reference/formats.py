@@ -16,8 +16,8 @@ from pydantic import BaseModel
 
 from backupsync import trace
 from backupsync.inject.profile import Profile
-from backupsync.markdown import markdown_table
 from backupsync.report import model
+from backupsync.runtime.markdown import markdown_table
 from backupsync.spec.job import BackupSyncJob
 from backupsync.trace import records
 

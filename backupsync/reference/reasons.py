@@ -7,9 +7,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
-from backupsync.markdown import markdown_table
 from backupsync.reasons import groups
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.markdown import markdown_table
 
 PAGE: Final = Path("docs/reference/reasons.md")
 _HEAD: Final = """\

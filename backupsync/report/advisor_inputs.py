@@ -6,17 +6,17 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct, structs
 
+from backupsync.analysis.gradient_noise import NoiseSample, mean_noise_scale
+from backupsync.analysis.run_warnings import RunCounters
+from backupsync.analysis.waiting.balancing_advice import Estimate, server_option
 from backupsync.errors import BackupSyncError
-from backupsync.gradient_noise import NoiseSample, mean_noise_scale
 from backupsync.report.trace_accumulator import Accumulator
 from backupsync.report.trace_history import resumes_of
 from backupsync.report.trace_totals import Totals
-from backupsync.run_warnings import RunCounters
 from backupsync.spec import AggregationSpec, BackupSyncJob, Mode
 from backupsync.spec.retired import UPGRADE_STEP, is_retired
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 from backupsync.trace import Gradient, Header, Iteration, Line, Resized, Resumed, Summary, Traffic
-from backupsync.waiting.balancing_advice import Estimate, server_option
 
 _MIN_ITERATIONS: Final = 30
 """After this many iterations, a worker that has never finished a step is taken to need all their time."""

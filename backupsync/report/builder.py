@@ -7,6 +7,7 @@ from typing import Any, Final, TypeVar
 from msgspec import UNSET, structs
 
 from backupsync import reasons
+from backupsync.analysis.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.inject import Place, as_profile, ideal_step_seconds, local_node
 from backupsync.reasons import Remark
 from backupsync.report.model import (
@@ -36,7 +37,6 @@ from backupsync.report.stats import (
 )
 from backupsync.report.trace_accumulator import Accumulator
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
-from backupsync.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.trace import Header, Line
 
 MAX_IDEAL_DRAWS: Final = 200_000

@@ -8,7 +8,7 @@ from typing import Any, Final, Self
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict, replace
 
-from backupsync.best_and_mean_metrics import Best
+from backupsync.analysis.best_and_mean_metrics import Best
 from backupsync.report.model import Report, lower_is_better
 from backupsync.spec.retired import is_retired
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from backupsync.best_and_mean_metrics import Best
-from backupsync.bounded_reading import MAX_STORED_BYTES, read_bounded
+from backupsync.analysis.best_and_mean_metrics import Best
+from backupsync.analysis.gradient_noise import NoiseScale
+from backupsync.analysis.untrained import Untrained
+from backupsync.analysis.waiting.totals import TimeBreakdown
 from backupsync.errors import BackupSyncError
-from backupsync.gradient_noise import NoiseScale
 from backupsync.reasons import Remark
-from backupsync.untrained import Untrained
-from backupsync.waiting.totals import TimeBreakdown
+from backupsync.runtime.bounded_reading import MAX_STORED_BYTES, read_bounded
 
 REPORT_VERSION = 1
 LOWER_IS_BETTER = frozenset(

@@ -4,13 +4,14 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from backupsync.batch_ranges import batch_index
+from backupsync.analysis.run_warnings import RunCounters
+from backupsync.analysis.run_warnings.counters import CANCELLED_EVALUATIONS
+from backupsync.protocol.batch_ranges import batch_index
+from backupsync.protocol.wire.messages import SKIPPED_BATCH
 from backupsync.report.retired_run import RetiredRun
 from backupsync.report.stats import Histogram, Point, averaged, newest
 from backupsync.report.trace_history import RollbackFilter, open_trace
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
-from backupsync.run_warnings import RunCounters
-from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.spec.retired import is_retired
 from backupsync.trace import (
     HANDOVER_EVENT,
@@ -30,7 +31,6 @@ from backupsync.trace import (
     Summary,
     Waiting,
 )
-from backupsync.wire.messages import SKIPPED_BATCH
 
 UNSEEN: Final = frozenset({"abandoned", "ended", "not-live"})
 """The drop reasons of gradients that never arrived in full, and so have no size, loss or time."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any
 
+from backupsync.protocol.wire.messages import SHORT_BATCH
 from backupsync.trace import (
     Ended,
     Evaluation,
@@ -27,7 +28,6 @@ from backupsync.trace import (
     Unsaved,
     Waiting,
 )
-from backupsync.wire.messages import SHORT_BATCH
 
 _Validity = Callable[[Any, float], bool]
 __all__ = ["History", "applied_in"]

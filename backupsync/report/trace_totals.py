@@ -9,7 +9,7 @@ from typing import Any, Self
 import msgspec
 from msgspec import Struct, field
 
-from backupsync.gradient_noise import NoiseMeter
+from backupsync.analysis.gradient_noise import NoiseMeter
 from backupsync.report.stats import Curve, Histogram, Point, averaged, downsample, newest, until
 from backupsync.trace import Gradient, Summary, TraceError
 
@@ -122,7 +122,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     inexact_handovers: int = 0
     resumes: int = 0
     account: dict[str, Any] = {}
-    """The counters from which `backupsync.run_warnings` derives warnings."""
+    """The counters from which `backupsync.analysis.run_warnings` derives warnings."""
 
     @property
     def start(self) -> float:

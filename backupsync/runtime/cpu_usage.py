@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from backupsync.file_status import exists, is_file
+from backupsync.runtime.file_status import exists, is_file
 
 READ_BYTES: Final = 4096
 """A read size that is enough for any whole /proc or cgroup file with CPU time counters, such as cpu.stat."""

@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_symlink
+from backupsync.runtime.file_status import is_symlink
 
 _SHADOWABLE: Final = frozenset(
     {"decimal", "faulthandler", "fractions", "html", "mimetypes", "resource", "secrets"}

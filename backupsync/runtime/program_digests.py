@@ -15,9 +15,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from backupsync.file_status import is_file
+from backupsync.protocol.wire.messages import MAX_PROGRAM_FILES
+from backupsync.runtime.file_status import is_file
 from backupsync.runtime.patches import Patch
-from backupsync.wire.messages import MAX_PROGRAM_FILES
 
 _CONFIGURATION: Final = re.compile(r"(\.(py|ya?ml|toml|ini|cfg|gin)|(conf|param|setting|opt)[^.]*\.json)$")
 """Matches source and configuration files. Other JSON files are often results, which keep changing."""

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus
+from backupsync.protocol.control_api import AggregatorStatus
 
 VARIABLE: Final = "BACKUPSYNC_TERMINATION_LOG"
 """The environment variable that overrides the path of the termination message."""

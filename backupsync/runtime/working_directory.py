@@ -15,8 +15,8 @@ from typing import Final
 from msgspec import UNSET, structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists, is_dir, is_file, is_symlink
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.runtime.file_status import exists, is_dir, is_file, is_symlink
 from backupsync.upload.working_copy import copy_project, written_files
 
 OWN_DIRECTORY: Final = ".backupsync"

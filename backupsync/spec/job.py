@@ -15,7 +15,7 @@ from pydantic import (
 )
 from pydantic.alias_generators import to_camel, to_snake
 
-from backupsync.batch_ranges import BatchRange
+from backupsync.protocol.batch_ranges import BatchRange
 from backupsync.spec import features
 from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER, AggregationSpec, SkipPolicy, Transport
 from backupsync.spec.ddp import (

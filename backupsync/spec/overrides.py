@@ -9,7 +9,7 @@ import shlex
 from typing import Any, Final, NamedTuple, Self
 
 from backupsync.errors import BackupSyncError
-from backupsync.formatting import shorten
+from backupsync.runtime.formatting import shorten
 from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER
 from backupsync.spec.yaml_limits import YamlProblem
 from backupsync.spec.yaml_loader import load_yaml

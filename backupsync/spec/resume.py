@@ -5,7 +5,7 @@ from typing import Final, Self
 
 from msgspec import Struct
 
-from backupsync.best_and_mean_metrics import Best
+from backupsync.analysis.best_and_mean_metrics import Best
 from backupsync.errors import BackupSyncError
 from backupsync.spec.job import JobSpec
 

@@ -12,7 +12,7 @@ from pydantic import (
     model_validator,
 )
 
-from backupsync.best_and_mean_metrics import Direction
+from backupsync.analysis.best_and_mean_metrics import Direction
 from backupsync.spec.pods import check_template
 from backupsync.spec.validation import SpecModel
 

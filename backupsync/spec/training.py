@@ -5,8 +5,8 @@ from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import ConfigDict, Field, model_validator
 
-from backupsync.batch_ranges import MAX_BATCH_SIZE
-from backupsync.best_and_mean_metrics import Direction
+from backupsync.analysis.best_and_mean_metrics import Direction
+from backupsync.protocol.batch_ranges import MAX_BATCH_SIZE
 from backupsync.spec.validation import SpecModel
 
 ELEMENTWISE: Final = frozenset(

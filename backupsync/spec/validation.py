@@ -15,9 +15,9 @@ from pydantic.alias_generators import to_camel
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
-from backupsync.bounded_reading import read_bounded
 from backupsync.errors import BackupSyncError
-from backupsync.formatting import describe_character, shorten
+from backupsync.runtime.bounded_reading import read_bounded
+from backupsync.runtime.formatting import describe_character, shorten
 from backupsync.spec.yaml_limits import DATA_REMEDY, MAX_BYTES, MAX_LEVELS, TOO_DEEP, YamlProblem
 from backupsync.spec.yaml_loader import decode_yaml, load_yaml
 

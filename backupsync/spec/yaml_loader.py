@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import yaml
 
-from backupsync.formatting import describe_character
+from backupsync.runtime.formatting import describe_character
 from backupsync.spec.yaml_limits import DATA_REMEDY, MAX_BYTES, TOO_DEEP, SizeCheck, YamlProblem
 
 _KUBECTL_TYPES: Final = ((r"[yY]", "true"), (r"[nN]", "false"), (r"0[\d_]*[89][\d_]*|0o[0-7]+", "a number"))

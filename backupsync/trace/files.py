@@ -9,8 +9,8 @@ from typing import IO, Final, Self
 
 import msgspec
 
-from backupsync.bounded_reading import line_blocks
 from backupsync.errors import BackupSyncError
+from backupsync.runtime.bounded_reading import line_blocks
 from backupsync.trace.records import Header, Line, Resumed
 
 READABLE: Final = (1, 2, 3)

@@ -5,9 +5,9 @@ from typing import Any
 from msgspec import UNSET, Struct, UnsetType
 
 from backupsync import reasons
-from backupsync.best_and_mean_metrics import Best
-from backupsync.busy_threads import ThreadLoad
-from backupsync.gradient_noise import NoiseSample
+from backupsync.analysis.best_and_mean_metrics import Best
+from backupsync.analysis.busy_threads import ThreadLoad
+from backupsync.analysis.gradient_noise import NoiseSample
 
 TRACE_VERSION = 2
 """The format version with which a new trace is written."""

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import IO, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists
-from backupsync.wire.auth import derive_key
+from backupsync.protocol.wire.auth import derive_key
+from backupsync.runtime.file_status import exists
 
 ROUTE: Final = "/project"
 """The HTTP path at which the aggregator serves the archive of the user's uploaded project."""

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Final
 
-from backupsync.file_status import exists, is_dir, is_file, is_symlink
+from backupsync.runtime.file_status import exists, is_dir, is_file, is_symlink
 
 COPY_LOG: Final = "uploaded.log"
 """The log of the copies, with a file's path, size and modification time in each line of JSON."""

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from backupsync.control_api import AggregatorStatus, Desired, MemberStatus
-from backupsync.kube.names import HTTP_PORT
-from backupsync.launch_config import AGGREGATOR_VARIABLE, AggregatorLaunch
+from backupsync.planner.kube.names import HTTP_PORT
+from backupsync.protocol.control_api import AggregatorStatus, Desired, MemberStatus
+from backupsync.protocol.launch_config import AGGREGATOR_VARIABLE, AggregatorLaunch
 
 RATE = 8.0
 

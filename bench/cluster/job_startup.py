@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from cluster_setup import BenchCluster
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import name_of
 from support.job import Job
 

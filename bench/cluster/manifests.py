@@ -4,7 +4,7 @@ from typing import Any, Final
 
 from cluster_setup import ROOT, BenchCluster
 
-from backupsync.kube.names import CHECKPOINT_DIRECTORY
+from backupsync.planner.kube.names import CHECKPOINT_DIRECTORY
 from support.job import Job
 
 PROGRAM: Final = "digits-program"

@@ -5,7 +5,7 @@ import statistics
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.trace import Header, Iteration, Line, Membership
 
 STEPS: Final = {

@@ -23,7 +23,7 @@ from harness.side_processes import Call
 from msgspec.structs import replace
 from programs.paced_model import Paced
 
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync_client.simulate.cluster.spot_scenarios import SPOT_BY_NAME
 from figures.link_model import GIGABITS
 from figures.pattern_times import TRIALS

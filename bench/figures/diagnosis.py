@@ -25,9 +25,9 @@ from harness.measurement import Config, Row, row, write
 from harness.side_processes import Call, Command, Process, kill, spawn
 from programs.diagnosis_script import Case
 
+from backupsync.analysis.waiting.causes import SLOW_MACHINE
 from backupsync.ddp.totals import SkipTotals
 from backupsync.trace import read_trace
-from backupsync.waiting.causes import SLOW_MACHINE
 from backupsync_worker.ddp.launch import own_launcher
 
 Way = Literal["plain", "-m backupsync.ddp", "BACKUPSYNC_OBSERVE"]

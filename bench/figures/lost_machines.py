@@ -26,8 +26,8 @@ from harness.pattern_sides import BOTH_FIELDS
 from harness.side_processes import Call, Process, kill, spawn
 from msgspec.structs import replace
 
-from backupsync.control_api import Desired, DesiredMember, DesiredShard
-from backupsync.launch_config import AggregatorLaunch, control_token
+from backupsync.protocol.control_api import Desired, DesiredMember, DesiredShard
+from backupsync.protocol.launch_config import AggregatorLaunch, control_token
 from backupsync_client.local.aggregator_client import AggregatorClient
 from figures.mirrored_shards import MIRRORS, paced_job
 from figures.shard_links import BUCKETS, FAST, MACHINES, MTU

@@ -20,10 +20,10 @@ from harness.local_runs import BENCH
 from harness.measurement import Config, Row, Trial, ratio, row, run_trials, write
 from torch import Tensor, nn
 
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.partition import Partition, assign_owners
+from backupsync.protocol.wire.schema import ITEM_BYTES, Schema, gradient_chunks
 from backupsync.spec import WireSpec
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.partition import Partition, assign_owners
-from backupsync.wire.schema import ITEM_BYTES, Schema, gradient_chunks
 from backupsync_worker.telemetry.script_threads import ScriptThreads
 from backupsync_worker.telemetry.step_timing import RunQueue
 

@@ -16,7 +16,7 @@ from harness.pattern_sides import ALL_SIDES, BASELINE, BOTH, DDP_MODE, SHORTEST,
 from programs.pattern_script import Workload
 from programs.slowness_patterns import ALL_PATTERNS, PATTERNS, SERVER_PATTERNS, Pattern, Setup
 
-from backupsync.markdown import markdown_table
+from backupsync.runtime.markdown import markdown_table
 from figures.shard_links import BUCKETS, FAST, FAST_ONE, MTU
 
 TRIALS: Final = 3

@@ -16,12 +16,12 @@ from harness.local_runs import manifest
 from harness.measurement import Config, Row, row, run_trials, write
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus, MemberStatus
-from backupsync.lifecycle import plan as decide
-from backupsync.lifecycle.types import JobStatus, Observed, Replica, Start
+from backupsync.planner.lifecycle import plan as decide
+from backupsync.planner.lifecycle.types import JobStatus, Observed, Replica, Start
+from backupsync.planner.stragglers import JobView, MemberView, Samples, assess
+from backupsync.planner.stragglers.samples import WorkerSample
+from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
 from backupsync.spec import BackupSyncJob
-from backupsync.stragglers import JobView, MemberView, Samples, assess
-from backupsync.stragglers.samples import WorkerSample
 from figures import iteration_time
 
 JOBS: Final = 1000

@@ -14,8 +14,8 @@ from harness import network_namespaces as network
 from harness.interleaving import Recording, Start, record_trials, within
 from harness.measurement import Config, Row, Trial, ratio, split_budget, write
 
+from backupsync.protocol.wire.schema import ITEM_BYTES
 from backupsync.spec import WireSpec
-from backupsync.wire.schema import ITEM_BYTES
 from figures import slow_networks
 from figures.straggler_speedup import MACHINES
 

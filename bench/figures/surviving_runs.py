@@ -9,8 +9,8 @@ from harness.interleaving import endless
 from harness.pattern_sides import ALL_SIDES, TEMPLATE
 from msgspec.structs import replace
 
-from backupsync.control_api import PartStatus
-from backupsync.launch_config import ShardLaunch
+from backupsync.protocol.control_api import PartStatus
+from backupsync.protocol.launch_config import ShardLaunch
 from backupsync_client.local.aggregator_client import UnreachableError
 from figures.lost_machines import SCALE, BaselineRun, MirroredRun, Update
 from figures.mirrored_shards import paced_job

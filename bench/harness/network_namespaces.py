@@ -21,8 +21,8 @@ import msgspec
 from msgspec.structs import replace
 from programs.paced_model import SLOWDOWN_VARIABLE
 
-from backupsync.control_api import Desired, DesiredMember, DesiredShard
-from backupsync.launch_config import (
+from backupsync.protocol.control_api import Desired, DesiredMember, DesiredShard
+from backupsync.protocol.launch_config import (
     NODE_VARIABLE,
     AggregatorLaunch,
     Launch,

@@ -16,7 +16,7 @@ import yaml
 from programs import pattern_script
 from programs.pattern_script import BATCH, MIN_BATCH, START, Batch, Workload, log_file, read_batches
 
-from backupsync.kube.cluster_backend import expected_job
+from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.short_forms import auto_shard_count, with_shards
 from backupsync.trace import Gradient, Iteration, Line, read_trace

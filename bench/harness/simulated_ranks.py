@@ -16,14 +16,14 @@ from typing import Final, TypeVar
 import msgspec
 import zmq
 
-from backupsync.control_api import AggregatorStatus, Desired, DesiredMember
-from backupsync.launch_config import AggregatorLaunch, control_token, to_environment
+from backupsync.protocol.control_api import AggregatorStatus, Desired, DesiredMember
+from backupsync.protocol.launch_config import AggregatorLaunch, control_token, to_environment
+from backupsync.protocol.wire import ddp_messages as wire
+from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.frames import decode, encode
+from backupsync.protocol.wire.messages import PROTOCOL, Challenge, Message
 from backupsync.runtime.process import require_open_files
 from backupsync.spec import BackupSyncJob
-from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import worker_proof
-from backupsync.wire.frames import decode, encode
-from backupsync.wire.messages import PROTOCOL, Challenge, Message
 from harness.local_runs import manifest
 
 SLOW_RANK: Final = 1

@@ -21,7 +21,7 @@ MACHINE_CPUS: Final = 16
 """About as many as a worker and a shard have busy threads."""
 MAIN: Final = "main"
 TIMERS: Final = {
-    "backupsync.zmq_client": "SLICE",
+    "backupsync.protocol.zmq_client": "SLICE",
     "backupsync_aggregator.event_loop": "_TICK_SECONDS",
     "backupsync_aggregator.handlers.shard_supervisor": "_PLACEMENT_SECONDS",
     "backupsync_aggregator.status": "_INTERVAL_SECONDS",

@@ -10,9 +10,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from scipy import stats
 
-from backupsync.markdown import markdown_table
 from backupsync.report import Report
 from backupsync.report.model import lower_is_better
+from backupsync.runtime.markdown import markdown_table
 from backupsync_client.plotting.report import apply_style
 from paper.batched import Curve
 

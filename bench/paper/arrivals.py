@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 from backupsync import trace
 from backupsync.inject import Profile
+from backupsync.protocol.wire.messages import Commit
 from backupsync.spec import JobSpec
-from backupsync.wire.messages import Commit
 from backupsync_aggregator.round import MemberId, Origin, VirtualRound, effects, events
 
 _LENGTH: Final = 2**30

@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from matplotlib.axes import Axes
 
-from backupsync.backup_advisor import Advice
+from backupsync.analysis.backup_advisor import Advice
 from backupsync.inject import Profile
 from backupsync.report.model import lower_is_better
 from backupsync_client.plotting.report import COLOURS

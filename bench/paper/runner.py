@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
-from backupsync.backup_advisor import Advice, advise
+from backupsync.analysis.backup_advisor import Advice, advise
 from backupsync.inject import Profile, load_profile
 from backupsync.report import Report, from_trace
 from backupsync.report.advisor_inputs import read_trace_stats

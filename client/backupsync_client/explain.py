@@ -7,13 +7,13 @@ from typing import Final
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.formatting import first_and_last_line, format_count
-from backupsync.lifecycle.state.descriptions import can_detect
+from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
+from backupsync.planner.lifecycle.state.descriptions import can_detect
+from backupsync.protocol.status_fields import Member, Progress, Shard
 from backupsync.reasons import groups
+from backupsync.runtime.formatting import first_and_last_line, format_count
 from backupsync.spec.job import KIND
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
-from backupsync.status_fields import Member, Progress, Shard
-from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client import straggler_text
 from backupsync_client.formatting import explain_hang, job_time_lines, rule_text, without_repeated_ending
 from backupsync_client.job_details import JobDetails

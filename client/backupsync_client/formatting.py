@@ -5,12 +5,12 @@ from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from typing import Final
 
-from backupsync.control_api import AggregatorStatus
-from backupsync.formatting import percent
+from backupsync.analysis.waiting.time_shares import describe_shares
+from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
+from backupsync.protocol.control_api import AggregatorStatus
+from backupsync.protocol.status_fields import AppliedRule, JobTime, TrainingMetrics
+from backupsync.runtime.formatting import percent
 from backupsync.runtime.logs import printable
-from backupsync.status_fields import AppliedRule, JobTime, TrainingMetrics
-from backupsync.waiting.time_shares import describe_shares
-from backupsync.waiting.totals import Finding, TimeBreakdown
 
 _MAX_EXACT = 1e12
 """The limit below which a whole-numbered metric is shown with all its digits, rather than with four."""

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from backupsync.control_api import AggregatorStatus, Phase
-from backupsync.status_fields import TrainingMetrics, values_of
-from backupsync.waiting.totals import TimeBreakdown
+from backupsync.analysis.waiting.totals import TimeBreakdown
+from backupsync.protocol.control_api import AggregatorStatus, Phase
+from backupsync.protocol.status_fields import TrainingMetrics, values_of
 from backupsync_client.job_types import Event, Job
 from backupsync_client.relevance import current_breakdown
 

@@ -10,11 +10,19 @@ from typing import Any, Literal
 import msgspec
 from msgspec import Struct, field
 
-from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.protocol.status_fields import (
+    Aggregator,
+    AppliedRule,
+    JobTime,
+    Member,
+    Progress,
+    Shard,
+    Workers,
+)
 from backupsync.spec.defaults import fill_in
 from backupsync.spec.pods import value_at
 from backupsync.spec.retired import is_retired
-from backupsync.status_fields import Aggregator, AppliedRule, JobTime, Member, Progress, Shard, Workers
 
 JobState = Literal["Pending", "Queued", "Running", "Suspended", "Succeeded", "Failed"]
 

@@ -2,10 +2,10 @@
 
 from typing import NamedTuple
 
-from backupsync.status_fields import JobTime
-from backupsync.waiting.common_delays import CAUSE_OF_PART, LARGE_SHARE
-from backupsync.waiting.time_shares import PART_DESCRIPTIONS
-from backupsync.waiting.totals import Finding
+from backupsync.analysis.waiting.common_delays import CAUSE_OF_PART, LARGE_SHARE
+from backupsync.analysis.waiting.time_shares import PART_DESCRIPTIONS
+from backupsync.analysis.waiting.totals import Finding
+from backupsync.protocol.status_fields import JobTime
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Job
 

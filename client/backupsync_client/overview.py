@@ -6,18 +6,24 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.formatting import first_and_last_line, format_count, format_duration, name_workers, shorten
-from backupsync.lifecycle.state.descriptions import duration, on_node, truncate_middle
+from backupsync.analysis.waiting.causes import CAUSES, CURABLE
+from backupsync.analysis.waiting.common_delays import BEFORE_RESUME, CAUSE_OF_PART
+from backupsync.analysis.waiting.slow_workers import LASTING_SECONDS, SlowWorker
+from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
+from backupsync.planner.lifecycle.state.descriptions import duration, on_node, truncate_middle
+from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
+from backupsync.protocol.status_fields import GAP_NOT_CLOSING, Member
 from backupsync.reasons import groups
+from backupsync.runtime.formatting import (
+    first_and_last_line,
+    format_count,
+    format_duration,
+    name_workers,
+    shorten,
+)
 from backupsync.runtime.logs import printable
 from backupsync.spec import StragglerMode
 from backupsync.spec.retired import UPGRADE_STEP
-from backupsync.status_fields import GAP_NOT_CLOSING, Member
-from backupsync.stragglers.break_even import PRICE_MULTIPLE
-from backupsync.waiting.causes import CAUSES, CURABLE
-from backupsync.waiting.common_delays import BEFORE_RESUME, CAUSE_OF_PART
-from backupsync.waiting.slow_workers import LASTING_SECONDS, SlowWorker
-from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client.formatting import count
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Condition, Job, Remark

@@ -6,11 +6,11 @@ from typing import Final
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.kube.job_status import STALLED
-from backupsync.status_fields import JobTime, Member
-from backupsync.waiting.causes import CAUSES, CURABLE, SLOW_MACHINE
-from backupsync.waiting.common_delays import CAUSE_OF_PART
-from backupsync.waiting.totals import Finding, TimeBreakdown
+from backupsync.analysis.waiting.causes import CAUSES, CURABLE, SLOW_MACHINE
+from backupsync.analysis.waiting.common_delays import CAUSE_OF_PART
+from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
+from backupsync.planner.kube.job_status import STALLED
+from backupsync.protocol.status_fields import JobTime, Member
 from backupsync_client.job_types import Condition
 
 SLOW_VERDICTS: Final = ("Slow", "Straggler", "Recovering")

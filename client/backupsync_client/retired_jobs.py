@@ -7,8 +7,8 @@ script's files to its working directory.
 from collections.abc import Mapping
 from typing import Any, Final, cast
 
-from backupsync.kube import names
-from backupsync.lifecycle.types import ReplicaId, Role
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import ReplicaId, Role
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.pods import value_at
 from backupsync.spec.retired import UPGRADE_STEP

@@ -7,12 +7,12 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus
-from backupsync.formatting import format_count, name_workers
-from backupsync.kube.job_status import is_aggregator_silent, live_workers_if_known
+from backupsync.planner.kube.job_status import is_aggregator_silent, live_workers_if_known
+from backupsync.protocol.control_api import AggregatorStatus
+from backupsync.protocol.status_fields import Member, Shard
+from backupsync.runtime.formatting import format_count, name_workers
 from backupsync.spec import Mode
 from backupsync.spec.retired import UPGRADE_STEP
-from backupsync.status_fields import Member, Shard
 from backupsync_client.formatting import age, clock, count, defaults_text
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Job

@@ -13,13 +13,13 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, MemberStatus
-from backupsync.formatting import format_ranks, percent, shorten
+from backupsync.analysis.waiting.time_shares import describe_shares
+from backupsync.analysis.waiting.totals import TimeBreakdown, finding_percent, hidden_note
+from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
+from backupsync.protocol.status_fields import AppliedRule, JobTime, Member
 from backupsync.report.comparison import label_metrics
+from backupsync.runtime.formatting import format_ranks, percent, shorten
 from backupsync.runtime.logs import printable
-from backupsync.status_fields import AppliedRule, JobTime, Member
-from backupsync.waiting.time_shares import describe_shares
-from backupsync.waiting.totals import TimeBreakdown, finding_percent, hidden_note
 from backupsync_client.formatting import (
     clock,
     count,

@@ -5,12 +5,12 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.formatting import format_ranks
-from backupsync.lifecycle.state.descriptions import can_detect, duration
+from backupsync.analysis.waiting.slow_workers import LASTING_SECONDS
+from backupsync.planner.lifecycle.state.descriptions import can_detect, duration
+from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
+from backupsync.planner.stragglers.detection import detection_latency, window_length, windows_needed
+from backupsync.runtime.formatting import format_ranks
 from backupsync.spec.stragglers import FULL_BATCH_SHARE, StragglerRule, StragglerSpec
-from backupsync.stragglers.break_even import PRICE_MULTIPLE
-from backupsync.stragglers.detection import detection_latency, window_length, windows_needed
-from backupsync.waiting.slow_workers import LASTING_SECONDS
 
 _SAMPLES_MARGIN: Final = 2
 """Below this multiple of `window.samples` mini-batches, many windows have too few and are ignored."""

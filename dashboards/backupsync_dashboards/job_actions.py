@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from backupsync.stragglers.types import RemediationKind
+from backupsync.planner.stragglers.types import RemediationKind
 from backupsync_dashboards.model import BLUE, GREY, ORANGE, PURPLE, RED, Annotation, Panel, Query
 from backupsync_dashboards.observed_jobs import IS_OBSERVED, NOT_OBSERVED
 from backupsync_dashboards.query_helpers import JOB, MEMBER, NEVER_DONE, NEVER_SLOW, WORKER, largest, select

@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from backupsync.waiting.causes import CAUSES
+from backupsync.analysis.waiting.causes import CAUSES
 from backupsync_client.plotting.colours import CAUSE_COLOURS
 from backupsync_dashboards.model import Panel, PanelRow, Query
 from backupsync_dashboards.query_helpers import JOB, largest, select

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from backupsync.stragglers.break_even import PRICE_MULTIPLE
+from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync_dashboards.job_training_panels import BACKUPS, NEEDED
 from backupsync_dashboards.model import GREY, Panel, PanelRow, Query
 from backupsync_dashboards.query_helpers import (

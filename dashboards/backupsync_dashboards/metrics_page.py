@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from prometheus_client import CollectorRegistry, Metric
 
-from backupsync.markdown import markdown_table
+from backupsync.runtime.markdown import markdown_table
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 from backupsync_worker.telemetry.metrics import WorkerMetrics

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from backupsync.stragglers.break_even import PRICE_MULTIPLE
+from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync_dashboards.iteration_time import iteration_seconds
 from backupsync_dashboards.links import PLATFORM_UID, TO_JOB, TO_JOB_OF_ROW
 from backupsync_dashboards.model import (

@@ -1,6 +1,6 @@
 """The panels of both dashboards that show the account of jobs' time."""
 
-from backupsync.waiting.time_shares import PARTS
+from backupsync.analysis.waiting.time_shares import PARTS
 from backupsync_client.plotting.colours import PART_COLOURS
 from backupsync_dashboards.model import Panel, Query
 from backupsync_dashboards.query_helpers import NO_OPERATOR, largest, number

@@ -7,8 +7,8 @@ import sys
 
 import zmq
 
-from backupsync.wire import messages as wire
-from backupsync.wire.frames import encode
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.frames import encode
 
 launch = json.loads(os.environ["STRANGER"])
 context = zmq.Context()

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Self
 from urllib.parse import urlencode
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 
 Object = dict[str, Any]
 

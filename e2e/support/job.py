@@ -7,9 +7,9 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from backupsync.control_api import AggregatorStatus
-from backupsync.kube import names
-from backupsync.lifecycle.types import Role
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import Role
+from backupsync.protocol.control_api import AggregatorStatus
 from support.api import Api, ApiError, Object, Unavailable, name_of, path_of
 from support.waiting import TIMEOUT, wait
 
@@ -143,7 +143,7 @@ class Job:
         return next((float(line.split()[-1]) for line in lines if line.startswith(f"{sample} ")), 0.0)
 
     def launch(self, pod: Object) -> Object:
-        """Return a pod's launch configuration (backupsync.launch_config)."""
+        """Return a pod's launch configuration (backupsync.protocol.launch_config)."""
         role = pod["metadata"]["labels"][names.ROLE_LABEL]
         container = next(c for c in pod["spec"]["containers"] if c["name"] == role)
         variable = next(e for e in container["env"] if e["name"] == f"BACKUPSYNC_{role.upper()}")

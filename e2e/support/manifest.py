@@ -3,7 +3,7 @@
 import copy
 from typing import Any
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.spec.pods import list_at, value_at
 from support.api import Object
 

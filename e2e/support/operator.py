@@ -9,7 +9,7 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from backupsync.kube.suspicions import CLEARED_ANNOTATION, SUSPICIONS_ANNOTATION, encode
+from backupsync.planner.kube.suspicions import CLEARED_ANNOTATION, SUSPICIONS_ANNOTATION, encode
 from support.api import Api, ApiError, Object, name_of
 from support.job import alive
 from support.waiting import wait

@@ -8,7 +8,7 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from support.api import Api, Object
 from support.waiting import wait
 

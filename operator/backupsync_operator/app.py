@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube.names import HTTP_PORT
+from backupsync.planner.kube.names import HTTP_PORT
 from backupsync_operator.controller.aggregator_poller import POLL_SECONDS, AggregatorPollers
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.garbage_collector import GarbageCollector

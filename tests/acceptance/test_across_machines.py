@@ -7,9 +7,9 @@ import pytest
 from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
 
+from backupsync.protocol.wire.messages import PROTOCOL
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient
-from backupsync.wire.messages import PROTOCOL
 from backupsync_client.local.replay import ReplayError, replay
 
 

@@ -12,7 +12,7 @@ from real_jobs.threaded_job import failed_with
 from safetensors.torch import load_file
 from waiting import runs
 
-from backupsync.launch_config import to_environment
+from backupsync.protocol.launch_config import to_environment
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient
 from backupsync_client.local.replay import ReplayError, replay

@@ -7,7 +7,7 @@ from monitoring.reference_windows import flat, from_trace, recompute
 from prometheus_client.parser import text_string_to_metric_families
 from real_jobs.threaded_job import ThreadedJob
 
-from backupsync.metrics.window_stats import Window
+from backupsync.analysis.metrics.window_stats import Window
 from backupsync.trace import Evaluation, Gradient, Membership
 
 WINDOW = {"iterations": 20, "seconds": 0.3, "samples": 1}

@@ -7,10 +7,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from backupsync.control_api import Desired
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.protocol.control_api import Desired
+from backupsync.protocol.launch_config import AggregatorLaunch
+from backupsync.protocol.wire import messages as wire
 from backupsync.spec import WireSpec
-from backupsync.wire import messages as wire
 
 from .running_aggregator import CHUNK, KEY, UID, RunningAggregator, desired, desired_for, entries, manifest
 from .scripted_peer import ScriptedPeer

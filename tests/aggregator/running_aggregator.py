@@ -16,10 +16,10 @@ import msgspec
 import numpy as np
 import torch
 
-from backupsync.control_api import AggregatorStatus, Desired, DesiredMember
-from backupsync.launch_config import AggregatorLaunch, control_token
+from backupsync.protocol.control_api import AggregatorStatus, Desired, DesiredMember
+from backupsync.protocol.launch_config import AggregatorLaunch, control_token
+from backupsync.protocol.wire import messages as wire
 from backupsync.spec import BackupSyncJob
-from backupsync.wire import messages as wire
 from backupsync_aggregator.main import main
 
 torch.set_num_threads(1)

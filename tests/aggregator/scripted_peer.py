@@ -9,11 +9,11 @@ import numpy as np
 import zmq
 from zmq.utils import z85
 
-from backupsync.wire import messages as wire
-from backupsync.wire.auth import aggregator_proof, derive_key, worker_proof
-from backupsync.wire.frames import decode_from_aggregator, encode
-from backupsync.wire.schema import Schema, chunks
-from backupsync.wire.shared_memory import map_readable, map_writable
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.auth import aggregator_proof, derive_key, worker_proof
+from backupsync.protocol.wire.frames import decode_from_aggregator, encode
+from backupsync.protocol.wire.schema import Schema, chunks
+from backupsync.protocol.wire.shared_memory import map_readable, map_writable
 
 from .running_aggregator import CHUNK, KEY, SIZE, TARGET, UID, RunningAggregator, entries
 

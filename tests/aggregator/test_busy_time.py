@@ -2,8 +2,8 @@
 
 import pytest
 
+from backupsync.protocol.wire.messages import Heartbeat, Outcome, Timing, Verdict
 from backupsync.trace import Gradient, read_trace
-from backupsync.wire.messages import Heartbeat, Outcome, Timing, Verdict
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.network.transport import Link
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 from message_facts import mentions
 
-from backupsync.control_api import LiveSettings
-from backupsync.launch_config import PodGracePeriods
+from backupsync.protocol.control_api import LiveSettings
+from backupsync.protocol.launch_config import PodGracePeriods
 from backupsync_aggregator.checkpoints import saver
 from backupsync_aggregator.checkpoints.grace_period import CheckpointTime, grace_warning
 from backupsync_aggregator.control_server import Mailbox

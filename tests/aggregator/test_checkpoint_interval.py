@@ -6,8 +6,8 @@ import pytest
 from documents import job_document, training
 from msgspec import structs
 
-from backupsync.control_api import CheckpointIntervals, LiveSettings
 from backupsync.errors import CheckpointError
+from backupsync.protocol.control_api import CheckpointIntervals, LiveSettings
 from backupsync.spec import JobSpec
 from backupsync.spec.storage import CheckpointSpec
 from backupsync.trace import Waiting

@@ -5,7 +5,7 @@ import pytest
 from msgspec import UNSET
 from safetensors.numpy import load_file
 
-from backupsync.wire import messages as wire
+from backupsync.protocol.wire import messages as wire
 
 
 @pytest.mark.parametrize("maps", [True, False])

@@ -8,9 +8,9 @@ from http.client import HTTPConnection
 import msgspec
 import pytest
 
-from backupsync.control_api import AggregatorStatus, CheckpointIntervals, Desired
-from backupsync.launch_config import control_token
-from backupsync.wire import messages as wire
+from backupsync.protocol.control_api import AggregatorStatus, CheckpointIntervals, Desired
+from backupsync.protocol.launch_config import control_token
+from backupsync.protocol.wire import messages as wire
 from backupsync_aggregator.control_server import Mailbox
 
 

@@ -6,15 +6,15 @@ from message_facts import mentions
 from sample_runs.ddp_traces import ddp_job
 
 from backupsync import reasons
-from backupsync.control_api import JobOutcome, LiveSettings
+from backupsync.analysis.untrained import Untrained
+from backupsync.protocol.control_api import JobOutcome, LiveSettings
+from backupsync.protocol.wire import ddp_messages as wire
+from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.frames import decode, encode
+from backupsync.protocol.wire.messages import PROTOCOL, Challenge, Refused
 from backupsync.report import from_trace
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Summary, read_trace
-from backupsync.untrained import Untrained
-from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import worker_proof
-from backupsync.wire.frames import decode, encode
-from backupsync.wire.messages import PROTOCOL, Challenge, Refused
 
 from .running_aggregator import DEADLINE, KEY, UID, desired
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from backupsync.wire import messages as wire
+from backupsync.protocol.wire import messages as wire
 from backupsync_aggregator.control_server import ControlServer, Mailbox
 from backupsync_aggregator.network.transport import CannotBind, Link
 

@@ -3,8 +3,8 @@
 import numpy as np
 from safetensors.numpy import load_file
 
+from backupsync.protocol.wire import messages as wire
 from backupsync.trace import Gradient, Header, Iteration, read_trace
-from backupsync.wire import messages as wire
 
 
 def test_two_of_three_gradients_make_an_update_and_the_late_one_is_dropped(start, join, tmp_path):

@@ -5,8 +5,8 @@ import secrets
 import pytest
 from message_facts import mentions
 
-from backupsync.control_api import DesiredMember
-from backupsync.wire import messages as wire
+from backupsync.protocol.control_api import DesiredMember
+from backupsync.protocol.wire import messages as wire
 from backupsync_aggregator.network.transport import Sender
 
 

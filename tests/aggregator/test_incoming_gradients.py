@@ -7,10 +7,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.messages import Chunk, Commit, TensorEntry
+from backupsync.protocol.wire.schema import Schema, chunks
 from backupsync.spec import JobSpec, WireDtype, WireSpec
-from backupsync.wire import messages as wire
-from backupsync.wire.messages import Chunk, Commit, TensorEntry
-from backupsync.wire.schema import Schema, chunks
 from backupsync_aggregator.network.admission import Rejected
 from backupsync_aggregator.network.reassembly import Assembly
 from backupsync_aggregator.round.events import MemberId

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from backupsync.protocol.wire import messages as wire
 from backupsync.trace import Header, read_trace
-from backupsync.wire import messages as wire
 
 
 def test_every_worker_is_sent_the_first_workers_parameters(start, join):

@@ -6,9 +6,9 @@ import pytest
 from message_facts import mentions
 from pydantic import ValidationError
 
+from backupsync.protocol.wire.messages import Commit
 from backupsync.spec import JobSpec
 from backupsync.trace import Header
-from backupsync.wire.messages import Commit
 from backupsync_aggregator.handlers.job_order import JobOrder, choose_grouping
 
 

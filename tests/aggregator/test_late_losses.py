@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from message_facts import mentions
 
+from backupsync.protocol.wire.messages import Commit, OwnBatches
 from backupsync.spec import parse_manifest
-from backupsync.wire.messages import Commit, OwnBatches
 from backupsync_aggregator.handlers.own_loaders import LateLosses
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
 

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from backupsync.wire import messages as wire
-from backupsync.wire.auth import worker_proof
-from backupsync.wire.frames import FrameError, decode_from_worker, encode
-from backupsync.wire.schema import chunks
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.frames import FrameError, decode_from_worker, encode
+from backupsync.protocol.wire.schema import chunks
 from backupsync_aggregator.network.connection_limits import WARNINGS_PER_MINUTE
 
 BYTES, CHUNK = 12000, 4096

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 from documents import job_document
 
-from backupsync.memory_needs import MemoryNeeds
+from backupsync.analysis.memory_needs import MemoryNeeds
+from backupsync.protocol.wire.messages import TensorEntry, Welcome
+from backupsync.protocol.wire.schema import Schema
 from backupsync.runtime.termination_message import VARIABLE
 from backupsync.spec import BackupSyncJob
-from backupsync.wire.messages import TensorEntry, Welcome
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.memory_reporter import MESSAGE_SECONDS, MemoryReporter
 
 MODEL_MEBIBYTES = 1024

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from backupsync.protocol.wire import messages as wire
 from backupsync.trace import Ended, Evaluation, Gradient, read_trace
-from backupsync.wire import messages as wire
 
 ASYNC = {
     "aggregation": {"mode": "Async", "backupWorkers": 0, "maxStaleness": 1},

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from message_facts import mentions
 
+from backupsync.protocol.wire import messages as wire
 from backupsync.runtime.exit_codes import OTHER_PROGRAM
-from backupsync.wire import messages as wire
 from backupsync_aggregator.program_code import OPTIMIZER_FILES
 
 from .running_aggregator import TARGET

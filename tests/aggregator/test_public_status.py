@@ -8,7 +8,7 @@ import pytest
 from msgspec import inspect
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, Desired, MemberStatus, Refusal
+from backupsync.protocol.control_api import AggregatorStatus, Desired, MemberStatus, Refusal
 from backupsync_aggregator.control_server import ControlServer, Mailbox
 from backupsync_aggregator.public_status import HIDDEN, public_status
 

@@ -10,14 +10,14 @@ import msgspec
 import pytest
 import zmq
 
-from backupsync.control_api import CheckpointIntervals
 from backupsync.errors import CheckpointError
-from backupsync.launch_config import to_environment
+from backupsync.protocol.control_api import CheckpointIntervals
+from backupsync.protocol.launch_config import to_environment
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.frames import decode_from_aggregator
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import VARIABLE, decode_final_status
 from backupsync.trace import Ended, Gradient, Header, Resumed, read_trace
-from backupsync.wire import messages as wire
-from backupsync.wire.frames import decode_from_aggregator
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.interval import PreemptionSchedule
 

@@ -5,8 +5,8 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
-from backupsync.wire import messages as wire
-from backupsync.wire.shared_memory import SharedMemory
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync_aggregator.round.events import MemberId
 
 from .test_incoming_gradients import MEMBER, commit, gradients, held

@@ -10,13 +10,13 @@ from message_facts import mentions
 from real_jobs.small_volume import SmallVolume, bytes_on_disk, checkpoints_in
 from safetensors.torch import load_file, save_file
 
-from backupsync.control_api import LiveSettings
+from backupsync.protocol.control_api import LiveSettings
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.schema import Schema
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import VARIABLE
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.quantities import parse_quantity
-from backupsync.wire import messages as wire
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints import saver
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 

@@ -17,8 +17,8 @@ from torch import nn
 
 from backupsync.checkpoints.state_dict_keys import KeyTranslator
 from backupsync.errors import CheckpointError, ProgramError
-from backupsync.launch_config import WorkerLaunch
-from backupsync.wire import messages as wire
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire import messages as wire
 from backupsync_aggregator.checkpoints.warm_start import read_source
 from backupsync_worker.runtime.signals_and_restart import StopRequest
 from backupsync_worker.session import Session

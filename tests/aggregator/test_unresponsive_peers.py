@@ -3,7 +3,7 @@
 import itertools
 import secrets
 
-from backupsync.wire import messages as wire
+from backupsync.protocol.wire import messages as wire
 from backupsync_aggregator.network.connection_limits import DISMISSED_LIMIT
 from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.round.events import MemberId

@@ -10,8 +10,8 @@ import torch
 from msgspec import structs
 from waiting import eventually
 
+from backupsync.protocol.wire.schema import gradient_runs
 from backupsync.spec import BackupSyncJob
-from backupsync.wire.schema import gradient_runs
 
 
 @pytest.fixture

@@ -2,8 +2,8 @@
 
 import pytest
 
-from backupsync.stragglers.break_even import PRICE_MULTIPLE
-from backupsync.waiting.losses import BLOCK
+from backupsync.analysis.waiting.losses import BLOCK
+from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync_client.simulate import JobShape
 
 

@@ -6,7 +6,7 @@ from statistics import fmean, median
 import numpy as np
 import pytest
 
-from backupsync.batch_ranges import LengthGrouping
+from backupsync.protocol.batch_ranges import LengthGrouping
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Evaluation, Gradient, Iteration, Loss, Waiting
 from backupsync_aggregator.handlers.job_order import choose_grouping

@@ -5,7 +5,7 @@ import statistics
 import msgspec
 import pytest
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.trace import Gradient, Header, Iteration, Membership, TraceWriter
 from backupsync_client.local.events import Event
 

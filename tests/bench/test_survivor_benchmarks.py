@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from backupsync.control_api import PartStatus
+from backupsync.protocol.control_api import PartStatus
 from backupsync.spec import BackupSyncJob, WireSpec
 
 

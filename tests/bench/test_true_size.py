@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.launch_config import ShardLaunch
+from backupsync.protocol.launch_config import ShardLaunch
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Iteration
 from backupsync_worker.tensors.gradient_push import GradientPush

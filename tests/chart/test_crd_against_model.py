@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from backupsync.kube.names import GROUP, PLURAL, VERSION
+from backupsync.planner.kube.names import GROUP, PLURAL, VERSION
 from backupsync.spec import defaults, parse_manifest
 from backupsync.spec.job import API_VERSION, KIND
 from backupsync.spec.storage import SIZE_PATTERN

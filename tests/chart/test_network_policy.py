@@ -3,8 +3,8 @@
 import pytest
 from helm import Refused
 
-from backupsync.kube import names
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import ReplicaId
 from backupsync_operator.settings import Settings
 
 BUNDLED = {"prometheus": {"bundled": True}, "grafana": {"bundled": True}}

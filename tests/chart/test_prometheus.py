@@ -9,8 +9,8 @@ import yaml
 from helm import Refused
 from tools import tool
 
-from backupsync.kube import names
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import ReplicaId
 
 BUNDLED = {"prometheus": {"bundled": True}}
 LISTED = BUNDLED | {"watch": {"namespaces": ["a", "b"]}}

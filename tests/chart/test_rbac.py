@@ -3,7 +3,7 @@
 import pytest
 import yaml
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 
 LISTED = {"watch": {"namespaces": ["a", "b"]}}
 SYSTEM = "system"

@@ -8,7 +8,7 @@ import yaml
 from helm import Refused
 
 from backupsync import __version__
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.spec.defaults import VOLUME_SIZE
 from backupsync_operator.settings import Settings
 

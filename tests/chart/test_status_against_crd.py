@@ -4,16 +4,12 @@ import pytest
 from gitops_page import argo_health, verdict
 from msgspec import structs
 
-from backupsync.best_and_mean_metrics import Best
-from backupsync.control_api import (
-    AggregatorStatus,
-    LiveSettings,
-    MemberStatus,
-    PartStatus,
-    ShardStatus,
-)
-from backupsync.gradient_noise import NoiseScale
-from backupsync.lifecycle.types import (
+from backupsync.analysis.best_and_mean_metrics import Best
+from backupsync.analysis.gradient_noise import NoiseScale
+from backupsync.analysis.untrained import Untrained
+from backupsync.analysis.waiting.causes import CAUSES
+from backupsync.analysis.waiting.totals import WaitingTotals
+from backupsync.planner.lifecycle.types import (
     AggregatorIntent,
     JobCondition,
     JobStatus,
@@ -24,16 +20,20 @@ from backupsync.lifecycle.types import (
     RuleChoice,
     ShardIntent,
 )
-from backupsync.lifecycle.types.time_account import TimeAccount
+from backupsync.planner.lifecycle.types.time_account import TimeAccount
+from backupsync.planner.stragglers import StragglerHistory, WorkerHealth
+from backupsync.planner.stragglers.types import BreakEvenHistory
+from backupsync.protocol.control_api import (
+    AggregatorStatus,
+    LiveSettings,
+    MemberStatus,
+    PartStatus,
+    ShardStatus,
+)
+from backupsync.protocol.status_fields import Hang
 from backupsync.reasons import Remark
 from backupsync.spec import StragglerRule, parse_manifest
-from backupsync.status_fields import Hang
-from backupsync.stragglers import StragglerHistory, WorkerHealth
-from backupsync.stragglers.types import BreakEvenHistory
 from backupsync.trace import Delay
-from backupsync.untrained import Untrained
-from backupsync.waiting.causes import CAUSES
-from backupsync.waiting.totals import WaitingTotals
 from backupsync_operator.render import Images
 from backupsync_operator.status.builder import StatusInputs, status_of
 

@@ -1,4 +1,4 @@
-"""A field that is declared in `backupsync/status_fields.py` reaches the status, the CRD and the client."""
+"""A field that is declared in `protocol/status_fields.py` reaches the status, the CRD and the client."""
 
 import json
 import os

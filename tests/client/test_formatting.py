@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.formatting import format_short_duration
+from backupsync.runtime.formatting import format_short_duration
 from backupsync_client.formatting import wrap_lines
 
 

@@ -9,7 +9,7 @@ from rich.console import Console
 from simulations.simulated_backend import World
 from simulations.simulated_supervisors import SupervisedWorld
 
-from backupsync.kube.job_status import JobObservation, observed_status
+from backupsync.planner.kube.job_status import JobObservation, observed_status
 from backupsync_client.cli.cluster_status import job_line, render_job, render_jobs
 from backupsync_client.job_types import parse_job
 from backupsync_client.local.events import Snapshot

@@ -3,9 +3,9 @@
 import pytest
 from message_facts import mentions
 
-from backupsync.lifecycle.state.descriptions import duration
+from backupsync.planner.lifecycle.state.descriptions import duration
+from backupsync.planner.stragglers.detection import detection_latency
 from backupsync.spec.stragglers import StragglerSpec
-from backupsync.stragglers.detection import detection_latency
 from backupsync_client.straggler_text import RankHealth, describe_detection, describe_health
 
 

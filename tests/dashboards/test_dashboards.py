@@ -10,8 +10,8 @@ import pytest
 import yaml
 from tools import tool
 
-from backupsync.waiting.causes import CAUSES
-from backupsync.waiting.time_shares import PARTS
+from backupsync.analysis.waiting.causes import CAUSES
+from backupsync.analysis.waiting.time_shares import PARTS
 from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS
 from backupsync_dashboards.__main__ import HERE, files, main
 from backupsync_dashboards.grafana_json import to_json

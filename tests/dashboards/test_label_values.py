@@ -9,15 +9,15 @@ import pytest
 import yaml
 from prometheus_client.samples import Sample
 
-from backupsync.control_api import MemberStatus, Phase
-from backupsync.kube import names
-from backupsync.lifecycle.types import JobCondition, Role
-from backupsync.status_fields import Hang
-from backupsync.stragglers import remediation
-from backupsync.stragglers.types import RemediationKind
-from backupsync.waiting.causes import CAUSES
-from backupsync.waiting.time_shares import PARTS
-from backupsync.wire.messages import Outcome
+from backupsync.analysis.waiting.causes import CAUSES
+from backupsync.analysis.waiting.time_shares import PARTS
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import JobCondition, Role
+from backupsync.planner.stragglers import remediation
+from backupsync.planner.stragglers.types import RemediationKind
+from backupsync.protocol.control_api import MemberStatus, Phase
+from backupsync.protocol.status_fields import Hang
+from backupsync.protocol.wire.messages import Outcome
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 from backupsync_dashboards.registry import DASHBOARDS

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.kube.checkpoint_storage import checkpoint_location
-from backupsync.kube.cluster_backend import expected_job
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location
+from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.spec import parse_manifest
 from backupsync.spec.defaults import RULES, is_set
 

@@ -7,13 +7,13 @@ import pytest
 import torch
 from torch.torch_version import TorchVersion
 
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.kube.template_validation import template_problems
-from backupsync.memory_needs import ContainerMemory, MemoryNeeds
+from backupsync.analysis.memory_needs import ContainerMemory, MemoryNeeds
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.kube.template_validation import template_problems
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import BackupSyncJob, load_manifest, parse_manifest
 from backupsync.spec.short_forms import with_shards
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.store.memory_estimate import estimate_memory
 
 ROOT = Path(__file__).parents[2]

@@ -7,9 +7,9 @@ import pytest
 import yaml
 from kubernetes_fakes.pod_rendering import container, context_of, environment
 
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.spec import parse_manifest
 from backupsync_client.cli.validation import check_job
 from backupsync_operator.render import pod

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from backupsync.kube.cluster_backend import expected_job
+from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.spec import parse_manifest
 
 ROOT = Path(__file__).parents[2]

@@ -8,10 +8,10 @@ from pathlib import Path
 import yaml
 from kubernetes_fakes.pod_rendering import context_of, render
 
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.kube.template_validation import template_problems
-from backupsync.lifecycle.types import ReplicaId
-from backupsync.mirrors import choose_mirrors
+from backupsync.analysis.mirrors import choose_mirrors
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.kube.template_validation import template_problems
+from backupsync.planner.lifecycle.types import ReplicaId
 from backupsync.spec import parse_manifest
 from backupsync_operator import render as rendering
 from backupsync_operator.render.pod_defaults import PodDefaults

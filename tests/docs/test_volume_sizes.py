@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec
 from backupsync.spec.defaults import VOLUME_SIZE
 from backupsync.spec.quantities import parse_quantity
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 from backupsync_aggregator.checkpoints.space import Usage, size_to_ask_for
 

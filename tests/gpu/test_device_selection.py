@@ -13,9 +13,9 @@ from safetensors.torch import load_file
 from torch import nn
 
 import backupsync
-from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.roles.gpus import has_unusable_gpu
-from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.roles.gpus import has_unusable_gpu
+from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync_client.local.child_process import DDP_WORKER, run_role
 from backupsync_client.local.forkserver import start_process

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch import nn
 
+from backupsync.protocol.wire.quantization import decode_gradient, encode_gradient
 from backupsync.spec import WireSpec
-from backupsync.wire.quantization import decode_gradient, encode_gradient
 from backupsync_worker.tensors.accumulation import Accumulation
 from backupsync_worker.tensors.device_quantization import quantize
 from backupsync_worker.tensors.flat_model import FlatModel

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch_calls import CallCounter
 
-from backupsync.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.chunked_array import ChunkedArray
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.tensor_memory import slot_view
 from backupsync_worker.tensors.transfer import Region, download, upload

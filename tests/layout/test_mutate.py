@@ -15,8 +15,8 @@ pytest.importorskip("cosmic_ray")
 @pytest.mark.parametrize(
     ("source", "tests"),
     [
-        ("backupsync/waiting/losses.py", "tests/backupsync/waiting"),
-        ("backupsync/balancing.py", "tests/backupsync/test_balancing.py"),
+        ("backupsync/analysis/waiting/losses.py", "tests/backupsync/analysis/waiting"),
+        ("backupsync/analysis/balancing.py", "tests/backupsync/analysis/test_balancing.py"),
         ("aggregator_image/backupsync_aggregator/round", "tests/aggregator/round"),
     ],
 )

@@ -57,7 +57,7 @@ def test_the_fixed_part(folder, suite, is_fixed):
 
 
 def test_each_kind_of_job_is_simulated_for_one_month_in_every_commit():
-    months = collect("-m", "every_commit", tests="backupsync/lifecycle/test_planner_month.py")
+    months = collect("-m", "every_commit", tests="backupsync/planner/lifecycle/test_planner_month.py")
     kinds = [re.search(r"\[(\w+)-", month)[1] for month in months]
     assert sorted(kinds) == ["DDP", "Program", "Redistribute"]
 

@@ -6,10 +6,10 @@ from documents import Object, running, terminated
 from kubernetes_fakes.pod_rendering import resource
 from simulations import simulated_aggregator
 
-from backupsync.control_api import Desired
-from backupsync.kube import names
-from backupsync.kube.job_status import time_of
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.kube.job_status import time_of
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.control_api import Desired
 from backupsync.runtime.termination_message import encode_final_status
 
 UNKNOWN_SECONDS = 40.0

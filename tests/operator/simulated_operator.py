@@ -7,10 +7,19 @@ import msgspec
 from documents import Object, merged
 from msgspec import structs
 
-from backupsync.control_api import Desired
-from backupsync.kube import names
-from backupsync.lifecycle import must_persist, plan
-from backupsync.lifecycle.types import Action, JobStatus, Observed, Plan, ReplicaId, SendDesired, Start, Stop
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle import must_persist, plan
+from backupsync.planner.lifecycle.types import (
+    Action,
+    JobStatus,
+    Observed,
+    Plan,
+    ReplicaId,
+    SendDesired,
+    Start,
+    Stop,
+)
+from backupsync.protocol.control_api import Desired
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.job_spec import job_of
 from backupsync_operator.k8s import pod_observer

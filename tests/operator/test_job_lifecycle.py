@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 
 
 def writes(cluster: Cluster) -> Counter[tuple[str, str]]:

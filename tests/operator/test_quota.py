@@ -7,8 +7,8 @@ import pytest
 from kubernetes_fakes.fake_api import Object, Refusal
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
-from backupsync.lifecycle.job import quota_wait
-from backupsync.lifecycle.types import quota_order
+from backupsync.planner.lifecycle.job import quota_wait
+from backupsync.planner.lifecycle.types import quota_order
 from backupsync_operator.controller import executor
 
 

@@ -11,7 +11,7 @@ from message_facts import mentions
 from tools import ROOT
 
 from backupsync import reasons
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.spec.retired import UPGRADE_STEP
 
 pytestmark = pytest.mark.usefixtures("_frequent_sweeps")

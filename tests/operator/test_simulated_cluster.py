@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 from hypothesis_examples import examples
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 
 from .simulated_cluster import Cluster, Process
 from .simulated_operator import Operator

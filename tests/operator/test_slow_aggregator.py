@@ -2,7 +2,7 @@
 
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus, AggregatorTiming
+from backupsync.protocol.control_api import AggregatorStatus, AggregatorTiming
 from backupsync_operator.controller.aggregator_poller import relevant_fields
 from backupsync_operator.k8s.informer_cache import strip_unused_fields
 from backupsync_operator.k8s.kinds import PODS

@@ -12,7 +12,7 @@ from message_facts import mentions
 from monitoring.fake_prometheus import FakePrometheus, scraped_for_any_target
 from monitoring.metrics_page import page
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync_operator.controller import executor
 from backupsync_operator.status.builder import memory_of
 

@@ -12,7 +12,7 @@ from kubernetes_fakes.operator_cluster import Cluster, forever, job
 def test_the_aggregator_is_notified_that_its_workers_cannot_start(
     run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("backupsync.lifecycle.roles.aggregator_desired_state.WAITING_SECONDS", 0.1)
+    monkeypatch.setattr("backupsync.planner.lifecycle.roles.aggregator_desired_state.WAITING_SECONDS", 0.1)
 
     async def body(cluster: Cluster) -> None:
         cluster.kubelet.runs = lambda pod: "aggregator" in pod["metadata"]["name"]

@@ -11,7 +11,7 @@ import torch
 from combined_program import Combined, Net, decay, disturb, measure, sgd
 from torch.utils.data import default_collate
 
-from backupsync.batch_ranges import LengthGrouping
+from backupsync.protocol.batch_ranges import LengthGrouping
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.seeding import seed_everything
 

@@ -13,7 +13,7 @@ from torch import nn
 from training_cases.held_back import hold_back_parameters
 
 import backupsync
-from backupsync.wire.messages import Timing
+from backupsync.protocol.wire.messages import Timing
 from backupsync_worker.connection.membership import Membership
 
 EXAMPLES = 37

@@ -16,12 +16,12 @@ from safetensors.torch import load_file
 from backupsync.checkpoints.background_write import BackgroundWrite, WriteCancelled
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.errors import CheckpointError, Fenced
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec
 from backupsync.spec.storage import BestSpec
 from backupsync.spec.store_urls import store_url_problem
 from backupsync.trace import Evaluation, Iteration
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints import saver as saving
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.evaluated_model import EvaluatedModelFile

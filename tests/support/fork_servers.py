@@ -11,7 +11,7 @@ from multiprocessing import forkserver
 
 import pytest
 
-from backupsync.launch_config import hash_seed
+from backupsync.protocol.launch_config import hash_seed
 from backupsync_client.local.forkserver import start_forkserver
 
 TORCH = ("torch._dynamo", "sklearn.datasets", "backupsync_client.cli.app")

@@ -33,7 +33,7 @@ from typing import NoReturn
 from backupsync_startup.import_callbacks import after_import
 from setproctitle import setproctitle
 
-from backupsync.launch_config import HASH_SEED_VARIABLE
+from backupsync.protocol.launch_config import HASH_SEED_VARIABLE
 from backupsync_client.local.child_process import _reset_multiprocessing, die_with_parent
 from backupsync_client.local.forkserver import PRELOADED, start_process
 

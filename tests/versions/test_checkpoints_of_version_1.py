@@ -16,9 +16,9 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import apply_ac
 from training_cases.one_process_job import Job
 
 from backupsync.optim.optimizer import assign_groups
+from backupsync.protocol.wire.frames import Rejected
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed
-from backupsync.wire.frames import Rejected
 from backupsync_aggregator.checkpoints.directory import STATE, CheckpointDirectory
 from backupsync_aggregator.checkpoints.migration import with_buffers
 from backupsync_aggregator.checkpoints.model_files import BestModelTracker

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.kube.suspicions import is_in_force, read_cleared, read_suspicions
+from backupsync.planner.kube.suspicions import is_in_force, read_cleared, read_suspicions
 from backupsync.spec import stored_job
 from backupsync_client.job_types import parse_job
 from backupsync_operator.status.planner_state import dump_state, load_state

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 from msgspec import NODEFAULT, structs
 
-from backupsync import control_api
-from backupsync.control_api import AggregatorStatus, Desired, DesiredMember
+from backupsync.protocol import control_api
+from backupsync.protocol.control_api import AggregatorStatus, Desired, DesiredMember
 
 REQUIRED = NODEFAULT
 FIELDS = {

@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from backupsync.kube.job_status import conditions_of, job_time
-from backupsync.lifecycle.types import JobStatus
-from backupsync.lifecycle.types.stored_status import upgrade_status
+from backupsync.planner.kube.job_status import conditions_of, job_time
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.stored_status import upgrade_status
 
 DATA = Path(__file__).parent / "data" / "chief"
 

@@ -17,7 +17,7 @@ import pytest
 import torch
 from torch import nn
 
-from backupsync.launch_config import WorkerLaunch, to_environment
+from backupsync.protocol.launch_config import WorkerLaunch, to_environment
 from backupsync.spec import parse_manifest
 from backupsync_client.local.child_process import run_role
 from backupsync_client.local.forkserver import start_process

@@ -5,7 +5,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from backupsync.wire.messages import Ready
+from backupsync.protocol.wire.messages import Ready
 
 TRAINING: dict[str, Any] = {
     "iterations": 10,

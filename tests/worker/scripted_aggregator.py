@@ -9,9 +9,9 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from backupsync.wire.auth import aggregator_proof, derive_key, matches, worker_proof
-from backupsync.wire.frames import decode_from_worker, encode
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.auth import aggregator_proof, derive_key, matches, worker_proof
+from backupsync.protocol.wire.frames import decode_from_worker, encode
+from backupsync.protocol.wire.messages import (
     Assign,
     Challenge,
     Chunk,
@@ -25,8 +25,8 @@ from backupsync.wire.messages import (
     Refused,
     Welcome,
 )
-from backupsync.wire.schema import Schema
-from backupsync.wire.shared_memory import SharedMemory
+from backupsync.protocol.wire.schema import Schema
+from backupsync.protocol.wire.shared_memory import SharedMemory
 
 DEADLINE = 30.0
 

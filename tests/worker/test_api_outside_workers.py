@@ -9,7 +9,7 @@ from message_facts import mentions
 from real_jobs.local_job import LocalJob
 
 import backupsync
-from backupsync.launch_config import WORKER_VARIABLE
+from backupsync.protocol.launch_config import WORKER_VARIABLE
 
 MANIFEST_FOR_JOIN = ("spec.training", "spec.program.script", "without ddp", "--template loop", "writes one")
 JOINS_LATE = """

@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.wire.partition import Piece
+from backupsync.protocol.wire.partition import Piece
 from backupsync_worker.connection.sections import AGGREGATOR, ArrivingSection, Version
 
 

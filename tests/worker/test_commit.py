@@ -3,8 +3,8 @@
 import torch
 from torch import nn
 
-from backupsync.busy_threads import ThreadLoad
-from backupsync.wire.messages import Commit, Proof
+from backupsync.analysis.busy_threads import ThreadLoad
+from backupsync.protocol.wire.messages import Commit, Proof
 from backupsync_worker.telemetry.script_threads import SCRIPT_THREADS
 
 from .line_training import finish

@@ -14,7 +14,7 @@ from torch.utils.data import IterableDataset
 
 import backupsync
 from backupsync import Iteration, ProgramError, current_iteration
-from backupsync.wire.messages import Commit, Evaluated
+from backupsync.protocol.wire.messages import Commit, Evaluated
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.session import _sessions
 

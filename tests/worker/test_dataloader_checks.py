@@ -4,9 +4,9 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, TensorDataset
 
+from backupsync.protocol.wire.messages import Noticed, Ready
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import parse_manifest
-from backupsync.wire.messages import Noticed, Ready
 from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck, observe
 
 from .line_training import TRAINING

@@ -2,8 +2,8 @@
 
 import pytest
 
+from backupsync.protocol.wire.messages import InitialDone, Ready
 from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.messages import InitialDone, Ready
 
 SCRIPT = """
 import torch

@@ -12,12 +12,12 @@ import pytest
 from documents import job_document
 from waiting import until
 
-from backupsync.launch_config import WorkerLaunch, to_environment
+from backupsync.protocol.launch_config import WorkerLaunch, to_environment
+from backupsync.protocol.wire.ddp_messages import StartRanks
 from backupsync.runtime import termination_message
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.working_directory import saved_output_paths
 from backupsync.spec import BackupSyncJob
-from backupsync.wire.ddp_messages import StartRanks
 from backupsync_client.local.sockets import reserved_free_port
 from backupsync_worker.ddp.launch.launcher import threads_for
 from backupsync_worker.ddp.launch.supervisor import launch_of_attempt

@@ -11,7 +11,7 @@ from message_facts import mentions
 from torch import nn
 
 from backupsync.errors import ProgramError
-from backupsync.wire.messages import AbortEvaluation, Evaluated, Heartbeat, Noticed, Ready
+from backupsync.protocol.wire.messages import AbortEvaluation, Evaluated, Heartbeat, Noticed, Ready
 from backupsync_worker.telemetry.metric_validation import split_metrics, validate_metrics
 
 from .line_training import TRAINING, finish

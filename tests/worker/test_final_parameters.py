@@ -3,9 +3,9 @@
 import pytest
 import torch
 
+from backupsync.protocol.wire.messages import Parameters, Ready, Region
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.messages import Parameters, Ready, Region
-from backupsync.wire.shared_memory import SharedMemory
 
 from .line_training import line_data, square
 

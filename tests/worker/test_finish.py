@@ -2,8 +2,7 @@
 
 import pytest
 
-from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.messages import (
     AFTER_LOOP,
     Abandoned,
     Commit,
@@ -14,6 +13,7 @@ from backupsync.wire.messages import (
     RefusalCode,
     Refused,
 )
+from backupsync.runtime.exit_codes import Exit
 from backupsync_worker.connection.membership import RestartRequired
 
 from .line_training import TRAINING, finish, line_data, square

@@ -9,8 +9,8 @@ from torch import nn, optim
 from torch.utils import data
 
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.messages import Ready
 from backupsync.spec import TrainingSpec
-from backupsync.wire.messages import Ready
 from backupsync_worker.checks.ignored_methods import check_methods
 from backupsync_worker.checks.ignored_training_code import install_torch_hooks
 from backupsync_worker.main import train

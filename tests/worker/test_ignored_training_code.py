@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.messages import Noticed, Ready
 from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.messages import Noticed, Ready
 from backupsync_worker.tensors.model_checks import name_of
 
 from .line_training import TRAINING, finish, line_data, square

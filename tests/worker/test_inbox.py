@@ -6,8 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from backupsync.wire.messages import AbortEvaluation, Assign, Evaluate, Outcome, Parameters, Stale, Verdict
-from backupsync.wire.schema import chunks
+from backupsync.protocol.wire.messages import (
+    AbortEvaluation,
+    Assign,
+    Evaluate,
+    Outcome,
+    Parameters,
+    Stale,
+    Verdict,
+)
+from backupsync.protocol.wire.schema import chunks
 from backupsync_worker.connection.inbox import Inbox, Section
 
 TOTAL = 100

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import zmq
 
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire.messages import Heartbeat
 from backupsync.spec import BackupSyncJob
-from backupsync.wire.messages import Heartbeat
 from backupsync_worker.connection import join
 
 from .conftest import manifest

@@ -9,7 +9,7 @@ from message_facts import mentions
 from torch import nn
 
 from backupsync import ProgramError, current_iteration
-from backupsync.wire.messages import Assign, Commit
+from backupsync.protocol.wire.messages import Assign, Commit
 from backupsync_worker.main import train
 from backupsync_worker.optimizer.arguments import record_arguments
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer

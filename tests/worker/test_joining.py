@@ -7,10 +7,9 @@ import zmq
 from torch import nn
 
 from backupsync.errors import BackupSyncError, Refused
-from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.auth import aggregator_proof, matches, worker_proof
-from backupsync.wire.frames import MAX_HEADER_BYTES
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.auth import aggregator_proof, matches, worker_proof
+from backupsync.protocol.wire.frames import MAX_HEADER_BYTES
+from backupsync.protocol.wire.messages import (
     Challenge,
     Hello,
     Proof,
@@ -20,7 +19,8 @@ from backupsync.wire.messages import (
     Verdict,
     Welcome,
 )
-from backupsync.zmq_client import ConnectionLost, resolve
+from backupsync.protocol.zmq_client import ConnectionLost, resolve
+from backupsync.runtime.exit_codes import Exit
 from backupsync_worker.connection.membership import exit_code
 
 from .line_training import finish

@@ -8,8 +8,8 @@ import torch
 from message_facts import mentions
 from torch import nn
 
-from backupsync.best_and_mean_metrics import mean_of
-from backupsync.wire.messages import Abandoned, Noticed, Outcome, Ready, Stale, Verdict
+from backupsync.analysis.best_and_mean_metrics import mean_of
+from backupsync.protocol.wire.messages import Abandoned, Noticed, Outcome, Ready, Stale, Verdict
 from backupsync_worker.telemetry.logged_values import LoggedValues
 
 from .line_training import TRAINING, finish, line_data, square

@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.messages import Goodbye, Ready
+from backupsync.protocol.wire.quantization import decode_gradient
 from backupsync.spec import WireSpec
-from backupsync.wire.messages import Goodbye, Ready
-from backupsync.wire.quantization import decode_gradient
 
 from .line_training import TRAINING, finish, line_data, square
 

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.messages import Abandoned, Ready, Stale
 from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.messages import Abandoned, Ready, Stale
 
 from .line_training import TRAINING, finish, line_data, square
 

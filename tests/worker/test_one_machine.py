@@ -8,7 +8,7 @@ import torch.distributed as dist
 from message_facts import mentions
 from torch.utils.data import DistributedSampler
 
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.patches import replaced
 from backupsync_worker.ddp.launch import one_machine
 

@@ -20,8 +20,8 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from backupsync.protocol.wire.messages import MAX_OWN_EXAMPLES, OwnBatches, OwnExamples
 from backupsync.spec import parse_manifest
-from backupsync.wire.messages import MAX_OWN_EXAMPLES, OwnBatches, OwnExamples
 from backupsync_aggregator.handlers.own_loaders import SameBatches, SharedExamples
 from backupsync_worker.checks import validation_loader
 from backupsync_worker.checks.batch_hashes import example_hashes, field_hashes, fields_of

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.integration
 RANK = """
 import os, sys
 from pathlib import Path
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.runtime.working_directory import enter_working_directory
 from backupsync_worker.runtime.own_version.program import OwnVersion, Program

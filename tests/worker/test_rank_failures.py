@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from backupsync.lifecycle.state.descriptions import truncate_middle
+from backupsync.planner.lifecycle.state.descriptions import truncate_middle
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, parse_rank_failure, tail
 from backupsync.runtime.working_directory import link_program
 from backupsync_worker.ddp.launch.rank_files import RankFiles

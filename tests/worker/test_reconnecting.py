@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from backupsync.errors import Refused
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.messages import (
     Chunk,
     Commit,
     Evaluated,
@@ -19,7 +19,7 @@ from backupsync.wire.messages import (
     Ready,
     RefusalCode,
 )
-from backupsync.wire.messages import Refused as RefusedMessage
+from backupsync.protocol.wire.messages import Refused as RefusedMessage
 from backupsync_worker.connection.membership import RestartRequired
 
 from .line_training import finish

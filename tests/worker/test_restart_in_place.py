@@ -9,10 +9,10 @@ import psutil
 import pytest
 from message_facts import mentions
 
-from backupsync.launch_config import WorkerLaunch, to_environment
+from backupsync.protocol.launch_config import WorkerLaunch, to_environment
+from backupsync.protocol.wire.messages import Hello, Ready
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import VARIABLE
-from backupsync.wire.messages import Hello, Ready
 from backupsync_worker.runtime import signals_and_restart
 from backupsync_worker.runtime.signals_and_restart import STOP
 

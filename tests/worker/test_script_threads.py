@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 from torch.utils.data._utils import pin_memory
 
-from backupsync.busy_threads import BUSY_SHARE
-from backupsync.wire.messages import MAX_THREADS
+from backupsync.analysis.busy_threads import BUSY_SHARE
+from backupsync.protocol.wire.messages import MAX_THREADS
 from backupsync_worker.telemetry import script_threads
 from backupsync_worker.telemetry.script_threads import INTERVAL_SECONDS, ScriptThreads
 

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from training_cases.reference_gradient import compute_gradient
 
-from backupsync.wire.messages import Abandoned, Chunk, Commit, Exhausted, Initial, InitialDone, Ready
+from backupsync.protocol.wire.messages import Abandoned, Chunk, Commit, Exhausted, Initial, InitialDone, Ready
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.flat_model import FlatModel
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from backupsync.wire.messages import Commit, Ready, Region
-from backupsync.wire.shared_memory import SharedMemory
+from backupsync.protocol.wire.messages import Commit, Ready, Region
+from backupsync.protocol.wire.shared_memory import SharedMemory
 
 from .line_training import finish, square
 

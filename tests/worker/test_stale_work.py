@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from backupsync.wire.messages import Abandoned, Chunk, Commit, Goodbye, Heartbeat, Ready, Stale
+from backupsync.protocol.wire.messages import Abandoned, Chunk, Commit, Goodbye, Heartbeat, Ready, Stale
 
 from .line_training import TRAINING, finish
 from .scripted_aggregator import DEADLINE

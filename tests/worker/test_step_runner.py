@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from backupsync.errors import ProgramError
-from backupsync.wire.messages import Abandoned, Ready
+from backupsync.protocol.wire.messages import Abandoned, Ready
 from backupsync_worker.training.gradient_task import TaskPhase
 
 from .line_training import TRAINING, finish, line_data, square

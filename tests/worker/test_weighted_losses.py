@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from backupsync.errors import ProgramError
-from backupsync.wire.messages import UNSET
+from backupsync.protocol.wire.messages import UNSET
 from backupsync_worker.training.loss_weights import WeightValidator
 
 from .line_training import TRAINING, finish

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from backupsync.protocol.wire.messages import Goodbye, Heartbeat, Hello, InitialDone, Outcome, Ready, Verdict
 from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.messages import Goodbye, Heartbeat, Hello, InitialDone, Outcome, Ready, Verdict
 
 pytestmark = pytest.mark.integration
 

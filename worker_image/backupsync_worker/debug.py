@@ -11,7 +11,7 @@ from collections.abc import Callable
 import torch
 
 from backupsync.errors import ProgramError
-from backupsync.launch_config import WorkerLaunch, to_environment
+from backupsync.protocol.launch_config import WorkerLaunch, to_environment
 from backupsync.runtime import logs
 from backupsync.runtime.program_digests import user_packages
 from backupsync_worker.connection.warning_sender import NOTE_SENDER

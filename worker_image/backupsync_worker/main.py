@@ -14,14 +14,14 @@ from msgspec import structs
 from setproctitle import setproctitle
 
 from backupsync.errors import BackupSyncError, ProgramError, Refused
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire.messages import RefusalCode
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.import_path import resolve_links
 from backupsync.runtime.program_digests import PROGRAM_FILES, user_packages
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, PROGRAM_EXITED, write_termination_message
 from backupsync.spec import JobSpec, ProgramSpec
-from backupsync.wire.messages import RefusalCode
 from backupsync_worker.background_threads import finish_background_work, report_thread_errors
 from backupsync_worker.checks import ignored_training_code
 from backupsync_worker.checks.dataloader_seeding_and_checks import (

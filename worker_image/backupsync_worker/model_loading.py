@@ -28,7 +28,7 @@ from backupsync.checkpoints.model_metadata import SEED_KEY, frozen_digests_in
 from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync.checkpoints.state_dict_keys import KeyTranslator, source_field
 from backupsync.errors import BackupSyncError, CheckpointError
-from backupsync.file_status import is_dir, is_file, names_in
+from backupsync.runtime.file_status import is_dir, is_file, names_in
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.program_digests import is_user_file
 from backupsync.spec import JobSpec, ProgramSpec, load_manifest

@@ -15,11 +15,11 @@ from torch import Tensor, compiler, nn
 from backupsync import reasons
 from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import ProgramError
-from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
+from backupsync.protocol.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
+from backupsync.protocol.wire.messages import OwnBatches, OwnExamples, exception_reason
+from backupsync.protocol.zmq_client import ConnectionLost
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory
-from backupsync.wire.messages import OwnBatches, OwnExamples, exception_reason
-from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck
 from backupsync_worker.checks.program_checks import ProgramChecks
 from backupsync_worker.connection.membership import Membership

@@ -54,10 +54,10 @@ from backupsync.checkpoints.shard_files import (
     merge_shard_files,
 )
 from backupsync.errors import CheckpointError, Fenced
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema, is_program_state
 from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema, is_program_state
 from backupsync_aggregator.checkpoints.migration import with_current_names
 from backupsync_aggregator.checkpoints.model_files import stale_files
 from backupsync_aggregator.checkpoints.serialization import (

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 from backupsync.checkpoints.layout import EVALUATING
 from backupsync.errors import CheckpointError
-from backupsync.wire.schema import Schema, is_program_state
+from backupsync.protocol.wire.schema import Schema, is_program_state
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, HeldModel
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore

@@ -7,10 +7,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import ITEM_BYTES, Schema, elements
 from backupsync.spec import JobSpec
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import ITEM_BYTES, Schema, elements
 from backupsync_aggregator.checkpoints.serialization import (
     PROGRAM_OPTIMIZER,
     QUANTIZED,

@@ -4,7 +4,7 @@ import math
 from typing import Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.launch_config import PodGracePeriods
+from backupsync.protocol.launch_config import PodGracePeriods
 from backupsync.reasons import Remark
 
 SHARD_MOVE_SHARE: Final = 1 / 3

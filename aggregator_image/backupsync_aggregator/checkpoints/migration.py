@@ -14,18 +14,18 @@ import torch
 from msgspec import DecodeError, Struct, msgpack
 
 from backupsync import reasons
+from backupsync.analysis.run_warnings import RunCounters
 from backupsync.checkpoints.layout import trace_file
 from backupsync.checkpoints.state_dict_keys import current_name
 from backupsync.errors import BackupSyncError
+from backupsync.protocol.wire.frames import Buffer, Rejected
+from backupsync.protocol.wire.messages import RefusalCode
+from backupsync.protocol.wire.schema import Schema
 from backupsync.reasons import Remark
-from backupsync.run_warnings import RunCounters
 from backupsync.spec import JobSpec
 from backupsync.spec.resume import FixedSettings
 from backupsync.trace import Header
 from backupsync.trace.migration import DATA_LOADING, FIRST_DATA_LOADING_WITH_TODAYS_EXAMPLES
-from backupsync.wire.frames import Buffer, Rejected
-from backupsync.wire.messages import RefusalCode
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.serialization import SavedState, saved_from, state_key
 from backupsync_aggregator.round.data.data_position import Batching
 from backupsync_aggregator.round.features.evaluation.evaluation_state import SavedEvaluations

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 import msgspec
 import torch
 
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.checkpoints.serialization import (
     describe,
     restore,

@@ -14,14 +14,14 @@ import msgspec
 import torch
 
 from backupsync import reasons
-from backupsync.best_and_mean_metrics import Best
+from backupsync.analysis.best_and_mean_metrics import Best
+from backupsync.analysis.run_warnings.counters import CANCELLED_EVALUATIONS
+from backupsync.analysis.run_warnings.evaluation_errors import is_lost
 from backupsync.checkpoints.layout import AVERAGED, BEST, BEST_KEY, EVALUATING, ITERATION_KEY, MODEL
-from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
-from backupsync.run_warnings.evaluation_errors import is_lost
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.schema import Slot, is_program_state, without_program_state
 from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation, Noticed
-from backupsync.wire.frames import Buffer
-from backupsync.wire.schema import Slot, is_program_state, without_program_state
 from backupsync_aggregator.checkpoints.serialization import State
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, write_tensors
 from backupsync_aggregator.tensors.flat_storage import copy_in, slot_view

@@ -30,9 +30,9 @@ from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.checkpoints.resume_iteration import CheckpointListing, files_of
 from backupsync.checkpoints.retention import Retention
 from backupsync.errors import CheckpointError, Fenced
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import (
     CheckpointTimes,
     LoadedCheckpoint,

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from backupsync import reasons
-from backupsync.best_and_mean_metrics import Best
+from backupsync.analysis.best_and_mean_metrics import Best
 from backupsync.checkpoints.layout import (
     ABANDONED,
     AVERAGED,
@@ -25,10 +25,10 @@ from backupsync.checkpoints.layout import (
 from backupsync.checkpoints.model_metadata import iteration_in
 from backupsync.checkpoints.resume_iteration import ResumeRecord, already_used, record_file
 from backupsync.errors import BackupSyncError
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint, NoIntactCheckpoint
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
 from backupsync_aggregator.checkpoints.saver import Checkpoints

@@ -14,7 +14,7 @@ from backupsync.checkpoints.background_write import LONGEST_DELAY_SECONDS, Backg
 from backupsync.checkpoints.layout import BEST, EVALUATING, NOT_WRITTEN
 from backupsync.checkpoints.model_metadata import origin_metadata
 from backupsync.errors import BackupSyncError, CheckpointError
-from backupsync.file_status import exists
+from backupsync.runtime.file_status import exists
 from backupsync.spec.storage import BestSpec
 from backupsync.trace import Evaluation
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace

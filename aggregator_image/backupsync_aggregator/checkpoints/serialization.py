@@ -11,10 +11,10 @@ from backupsync import __version__
 from backupsync.checkpoints.layout import STATE, state_key_prefix
 from backupsync.checkpoints.shard_files import LATER_FORMATS
 from backupsync.errors import CheckpointError
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import TRAINED, Schema
 from backupsync.spec import JobSpec
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import TRAINED, Schema
 from backupsync_aggregator.checkpoints.tensor_files import Tensors
 from backupsync_aggregator.tensors.buffer_mean import BufferState
 from backupsync_aggregator.tensors.flat_storage import DTYPES, copy_in

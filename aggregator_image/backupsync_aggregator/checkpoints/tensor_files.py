@@ -23,8 +23,8 @@ from backupsync.checkpoints.background_write import current_cancellation
 from backupsync.checkpoints.model_metadata import frozen_digests_in
 from backupsync.checkpoints.shard_files import in_aligned_order, safetensors_header
 from backupsync.errors import CheckpointError
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import TensorEntry
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import TensorEntry
 
 DTYPES: Final = {
     torch.float64: "F64", torch.float32: "F32", torch.bfloat16: "BF16", torch.float16: "F16",

@@ -10,10 +10,10 @@ from typing import Final
 
 from backupsync.checkpoints.layout import ABANDONED, AVERAGED, BEST, EVALUATING, MODEL, MODELS, CheckpointKey
 from backupsync.checkpoints.retention import Retention
-from backupsync.file_status import is_file, is_symlink
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema
+from backupsync.runtime.file_status import is_file, is_symlink
 from backupsync.spec import JobSpec
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints import space
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes

@@ -36,13 +36,13 @@ from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import CheckpointListing, files_of
 from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import CheckpointError
-from backupsync.file_status import exists, is_file, names_in
+from backupsync.protocol.wire.messages import WeightsHeader
+from backupsync.protocol.wire.schema import Schema, is_program_state
+from backupsync.runtime.file_status import exists, is_file, names_in
 from backupsync.spec import JobSpec
 from backupsync.spec.storage import WarmStartSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync.trace import Noticed
-from backupsync.wire.messages import WeightsHeader
-from backupsync.wire.schema import Schema, is_program_state
 from backupsync_aggregator.checkpoints.directory import DamagedCheckpoint, read_checkpoint
 from backupsync_aggregator.checkpoints.file_sizes import weights_file_bytes
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES

@@ -4,10 +4,10 @@ import logging
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from backupsync.file_status import exists
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.analysis.run_warnings import RunCounters
+from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync.report.trace_totals import Totals
-from backupsync.run_warnings import RunCounters
+from backupsync.runtime.file_status import exists
 from backupsync.trace import Header, Iteration, Line, Summary, TraceError, read_trace
 from backupsync_aggregator.telemetry.trace_file import earlier_epochs
 

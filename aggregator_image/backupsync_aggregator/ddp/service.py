@@ -11,17 +11,17 @@ import zmq
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, Desired
 from backupsync.ddp.grace_period import GracePeriodCheck
 from backupsync.ddp.server import RankServer
-from backupsync.launch_config import AggregatorLaunch, control_token, same_rank_remedy
+from backupsync.protocol.control_api import AggregatorStatus, Desired
+from backupsync.protocol.launch_config import AggregatorLaunch, control_token, same_rank_remedy
+from backupsync.protocol.wire.frames import Buffer, Rejected
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import require_open_files
 from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import JobSpec
 from backupsync.trace import Ended, Iteration, Line, Noticed, Resized, Resumed
-from backupsync.wire.frames import Buffer, Rejected
 from backupsync_aggregator.control_server import ControlServer, Mailbox, served_project
 from backupsync_aggregator.ddp.earlier_trace import read_earlier_trace
 from backupsync_aggregator.ddp.status import DdpStatus

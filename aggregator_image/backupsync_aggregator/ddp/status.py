@@ -7,11 +7,11 @@ from typing import Final, Literal
 
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus, Desired, LiveSettings, MemberStatus
+from backupsync.analysis.run_warnings import RankOutcomes, RunContext, warnings_for
 from backupsync.ddp.server import RankServer
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.protocol.control_api import AggregatorStatus, Desired, LiveSettings, MemberStatus
+from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync.reasons import Remark
-from backupsync.run_warnings import RankOutcomes, RunContext, warnings_for
 from backupsync.spec import JobSpec
 from backupsync.trace import Gradient, Line, Membership
 from backupsync_aggregator.network.admission import RefusalLog

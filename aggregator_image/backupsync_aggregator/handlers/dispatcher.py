@@ -8,8 +8,8 @@ from typing import Any, Final, Protocol
 import zmq
 
 from backupsync import reasons
-from backupsync.wire import messages as wire
-from backupsync.wire.frames import Buffer, FrameError, Rejected, decode_from_worker
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.frames import Buffer, FrameError, Rejected, decode_from_worker
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers.handshake import Handshake
 from backupsync_aggregator.handlers.job_order import JobOrder

@@ -6,13 +6,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.auth import Authenticator
+from backupsync.protocol.wire.frames import Buffer, Rejected
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema, shared_buffers
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync.spec import WireSpec
-from backupsync.wire import messages as wire
-from backupsync.wire.auth import Authenticator
-from backupsync.wire.frames import Buffer, Rejected
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema, shared_buffers
-from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.network import admission
 from backupsync_aggregator.network.admission import RefusalHandler

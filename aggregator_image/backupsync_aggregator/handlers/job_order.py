@@ -7,11 +7,11 @@ job say `by-size`, and its first gradient fixes the kind for good.
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from backupsync.batch_ranges import LengthGrouping, OrderKind
 from backupsync.checkpoints.layout import GROUPING, ORDER
+from backupsync.protocol.batch_ranges import LengthGrouping, OrderKind
+from backupsync.protocol.wire.messages import Commit
 from backupsync.spec import JobSpec, Mode
 from backupsync.trace import Gradient, Header
-from backupsync.wire.messages import Commit
 
 _WINDOW_STEPS: Final = 3
 """The steps whose examples are sorted together. With more, many updates in a row see only long or only short

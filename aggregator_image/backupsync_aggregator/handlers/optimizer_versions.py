@@ -3,10 +3,10 @@
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from backupsync.protocol.wire.frames import Rejected
+from backupsync.protocol.wire.messages import RefusalCode
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.runtime.exit_codes import OTHER_PROGRAM
-from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import RefusalCode
-from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.job_optimizer import class_path
 
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from backupsync import reasons
+from backupsync.protocol.wire import messages as wire
 from backupsync.reasons import Remark
-from backupsync.wire import messages as wire
 
 _MAX_FINGERPRINTS: Final = 100_000
 _MAX_EXAMPLES: Final = 2 * wire.MAX_OWN_EXAMPLES

@@ -4,10 +4,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from backupsync import reasons
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.frames import Rejected
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import OTHER_PROGRAM
-from backupsync.wire import messages as wire
-from backupsync.wire.frames import Rejected
 from backupsync_aggregator.program_code import OPTIMIZER_FILES
 
 _OUTPUT: Final = ""

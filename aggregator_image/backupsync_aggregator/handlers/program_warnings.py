@@ -5,11 +5,11 @@ from collections.abc import Callable
 from typing import Final
 
 from backupsync import reasons
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.data_comparison import DataComparison
 from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
 from backupsync.spec.aggregation import Mode
-from backupsync.wire import messages as wire
-from backupsync.wire.data_comparison import DataComparison
 from backupsync_aggregator.handlers.own_loaders import LateLosses, SameBatches, SharedExamples
 from backupsync_aggregator.round import AnyRound
 from backupsync_aggregator.round.events import MemberId, WrongData

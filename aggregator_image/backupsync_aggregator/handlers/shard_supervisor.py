@@ -5,11 +5,11 @@ from collections.abc import Callable
 from typing import Final
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, PartStatus, ShardStatus
+from backupsync.protocol.control_api import SHARD_LOST, PartStatus, ShardStatus
+from backupsync.protocol.status_fields import ShardMetrics, values_of
+from backupsync.protocol.wire.messages import Leave
+from backupsync.protocol.wire.partition import Partition
 from backupsync.spec import JobSpec
-from backupsync.status_fields import ShardMetrics, values_of
-from backupsync.wire.messages import Leave
-from backupsync.wire.partition import Partition
 from backupsync_aggregator.checkpoints.grace_period import SHARD_MOVE_SHARE
 from backupsync_aggregator.network.shard_links import ShardLink, ShardLinks
 from backupsync_aggregator.store.shard_parts import Part, ShardParts

@@ -6,14 +6,14 @@ from collections import OrderedDict
 from collections.abc import Collection
 from typing import Final
 
-from backupsync.control_api import Refusal
+from backupsync.protocol.control_api import Refusal
+from backupsync.protocol.wire import messages as wire
+from backupsync.protocol.wire.frames import Rejected
+from backupsync.protocol.wire.messages import Hello, Proof, RefusalCode
+from backupsync.protocol.wire.schema import Schema, elements
 from backupsync.runtime.exit_codes import OTHER_MODEL
 from backupsync.runtime.logs import printable
 from backupsync.spec import WireSpec
-from backupsync.wire import messages as wire
-from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import Hello, Proof, RefusalCode
-from backupsync.wire.schema import Schema, elements
 from backupsync_aggregator.network.connection_limits import REFUSAL_LIMIT, SEND_LIMIT, WARNINGS_PER_MINUTE
 from backupsync_aggregator.network.peers import Peer
 from backupsync_aggregator.network.transport import Sender

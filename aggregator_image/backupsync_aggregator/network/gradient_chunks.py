@@ -5,11 +5,11 @@ from collections.abc import Sequence
 import numpy as np
 import torch
 
+from backupsync.protocol.wire.frames import Buffer, Rejected
+from backupsync.protocol.wire.messages import Chunk, RefusalCode
+from backupsync.protocol.wire.quantization import decode_gradient
+from backupsync.protocol.wire.shard_messages import GradientChunk
 from backupsync.spec import WireSpec
-from backupsync.wire.frames import Buffer, Rejected
-from backupsync.wire.messages import Chunk, RefusalCode
-from backupsync.wire.quantization import decode_gradient
-from backupsync.wire.shard_messages import GradientChunk
 from backupsync_aggregator.network.reassembly import detached
 
 

@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 import zmq
 
+from backupsync.protocol.wire.messages import Hello, ParameterOrder, Ready
+from backupsync.protocol.wire.schema import Schema
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync.spec import WireSpec
-from backupsync.wire.messages import Hello, ParameterOrder, Ready
-from backupsync.wire.schema import Schema
-from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.connection_limits import DISMISSED_LIMIT
 from backupsync_aggregator.round.events import MemberId, MemberJoined, MemberReady
 

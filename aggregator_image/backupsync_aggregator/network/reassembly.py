@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from typing import Final
 
 from backupsync.errors import BackupSyncError
+from backupsync.protocol.wire.frames import Buffer, Rejected
+from backupsync.protocol.wire.messages import Initial, InitialDone, RefusalCode
+from backupsync.protocol.wire.schema import Schema, chunks, gradient_chunks, shared_buffers, shared_ranges
 from backupsync.spec import WireSpec
-from backupsync.wire.frames import Buffer, Rejected
-from backupsync.wire.messages import Initial, InitialDone, RefusalCode
-from backupsync.wire.schema import Schema, chunks, gradient_chunks, shared_buffers, shared_ranges
 
 _SMALL: Final = 8192
 """A payload within libzmq's read buffer is copied, or it would keep all of that buffer alive."""

@@ -16,14 +16,14 @@ from weakref import WeakValueDictionary
 import zmq
 from msgspec import structs
 
-from backupsync.control_api import DesiredShard, ShardSilence
+from backupsync.protocol.control_api import DesiredShard, ShardSilence
+from backupsync.protocol.silence import SilenceTimer
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.auth import Authenticator
+from backupsync.protocol.wire.frames import Buffer, Rejected, decode, encode
+from backupsync.protocol.wire.messages import Leave, Message, RefusalCode, Refused
 from backupsync.runtime.logs import printable
-from backupsync.silence import SilenceTimer
 from backupsync.spec import JobSpec, WireSpec
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.auth import Authenticator
-from backupsync.wire.frames import Buffer, Rejected, decode, encode
-from backupsync.wire.messages import Leave, Message, RefusalCode, Refused
 from backupsync_aggregator.network.connection_limits import UNAUTHENTICATED_LIMIT
 from backupsync_aggregator.network.transport import Link, PeerUnreachable
 

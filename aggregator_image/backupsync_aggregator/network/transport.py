@@ -15,10 +15,8 @@ import zmq
 from msgspec import UNSET, structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists
-from backupsync.spec import WireSpec
-from backupsync.wire.frames import Buffer, encode, largest_message
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.frames import Buffer, encode, largest_message
+from backupsync.protocol.wire.messages import (
     WEIGHTS_CHUNK_BYTES,
     FromAggregator,
     ParameterOrder,
@@ -27,8 +25,10 @@ from backupsync.wire.messages import (
     WeightsChunk,
     WeightsHeader,
 )
-from backupsync.wire.schema import chunks
-from backupsync.zmq_client import send_frames
+from backupsync.protocol.wire.schema import chunks
+from backupsync.protocol.zmq_client import send_frames
+from backupsync.runtime.file_status import exists
+from backupsync.spec import WireSpec
 from backupsync_aggregator.network.connection_limits import SEND_LIMIT, ConnectionLimiter
 from backupsync_aggregator.network.peers import Peer
 from backupsync_aggregator.tensors.compression import SentChunk

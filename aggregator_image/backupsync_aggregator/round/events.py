@@ -6,9 +6,9 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 
 from backupsync import reasons
-from backupsync.control_api import DesiredMember
-from backupsync.control_api import MemberId as MemberId  # noqa: PLC0414 -- most events name one
-from backupsync.wire.messages import (
+from backupsync.protocol.control_api import DesiredMember
+from backupsync.protocol.control_api import MemberId as MemberId  # noqa: PLC0414 -- most events name one
+from backupsync.protocol.wire.messages import (
     Commit,
     DataShard,
     Ending,

@@ -4,7 +4,7 @@ A feature does nothing in a job that does not use it. The events that only one f
 directly, from `state_machine.py`.
 """
 
-from backupsync.wire.messages import Commit
+from backupsync.protocol.wire.messages import Commit
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.round.features import adaptive_wait
 from backupsync_aggregator.round.features.balancing import batch_sizes, small_batches

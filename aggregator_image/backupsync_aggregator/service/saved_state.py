@@ -12,7 +12,7 @@ import torch
 from backupsync import reasons
 from backupsync.checkpoints.resume_iteration import no_checkpoints_error
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync.runtime.exit_codes import NO_CHECKPOINT
 from backupsync.spec import JobSpec
 from backupsync.spec.resume import FixedSettings, describe_source

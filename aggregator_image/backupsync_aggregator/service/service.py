@@ -14,17 +14,22 @@ import msgspec
 import torch
 
 from backupsync import reasons
-from backupsync.best_and_mean_metrics import Best
+from backupsync.analysis.best_and_mean_metrics import Best
+from backupsync.analysis.run_warnings import RunCounters
+from backupsync.analysis.waiting.parameter_server import GradientWaits
 from backupsync.checkpoints.layout import BEST
 from backupsync.checkpoints.model_metadata import RUN
 from backupsync.checkpoints.object_store import StoreError
-from backupsync.control_api import CheckpointIntervals, LiveSettings
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.inject import Profile
-from backupsync.launch_config import AggregatorLaunch, control_token
+from backupsync.protocol.control_api import CheckpointIntervals, LiveSettings
+from backupsync.protocol.launch_config import AggregatorLaunch, control_token
+from backupsync.protocol.wire.auth import derive_key
+from backupsync.protocol.wire.frames import Rejected
+from backupsync.protocol.wire.messages import RefusalCode
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.reasons import Remark
 from backupsync.report.trace_history import History
-from backupsync.run_warnings import RunCounters
 from backupsync.runtime.cpu_usage import CpuCounters, cpu_limit
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, trim_memory
@@ -35,11 +40,6 @@ from backupsync.spec.pods import value_at
 from backupsync.spec.resume import check_fixed_settings
 from backupsync.trace import Header, Noticed, Resumed, read_trace
 from backupsync.trace.migration import DATA_LOADING, DATA_LOADING_VERSION
-from backupsync.waiting.parameter_server import GradientWaits
-from backupsync.wire.auth import derive_key
-from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import RefusalCode
-from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes

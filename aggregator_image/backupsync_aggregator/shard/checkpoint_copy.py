@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 from backupsync.checkpoints.background_write import BackgroundWrite
 from backupsync.errors import BackupSyncError
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer
 from backupsync_aggregator.shard.state import CopiedState
 
 

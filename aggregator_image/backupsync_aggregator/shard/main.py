@@ -14,19 +14,19 @@ import zmq
 from msgspec import UNSET
 from setproctitle import setproctitle
 
-from backupsync.connector import Connector
 from backupsync.errors import BackupSyncError, Refused
-from backupsync.launch_config import NODE_VARIABLE, ShardLaunch
+from backupsync.protocol.connector import Connector
+from backupsync.protocol.launch_config import NODE_VARIABLE, ShardLaunch
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.auth import derive_key
+from backupsync.protocol.wire.messages import PROTOCOL, RefusalCode
+from backupsync.protocol.zmq_client import Address, ConnectionLost
+from backupsync.protocol.zmq_client import Link as ClientLink
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import trim_memory
 from backupsync.runtime.process import memory_limit_bytes, raise_open_file_limit
 from backupsync.runtime.signals import StopSignal, Waker
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.auth import derive_key
-from backupsync.wire.messages import PROTOCOL, RefusalCode
-from backupsync.zmq_client import Address, ConnectionLost
-from backupsync.zmq_client import Link as ClientLink
 from backupsync_aggregator.main import exit_with, run_with_exit_code
 from backupsync_aggregator.network.shard_links import last_copy_seconds
 from backupsync_aggregator.network.transport import Link

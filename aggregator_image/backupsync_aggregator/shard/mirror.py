@@ -6,12 +6,12 @@ from collections.abc import Iterator, Sequence
 
 import zmq
 
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.auth import attach_proof, matches
+from backupsync.protocol.wire.frames import Buffer, encode
+from backupsync.protocol.wire.messages import Refused
+from backupsync.protocol.zmq_client import ConnectionLost, Link
 from backupsync.spec import WireSpec
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.auth import attach_proof, matches
-from backupsync.wire.frames import Buffer, encode
-from backupsync.wire.messages import Refused
-from backupsync.zmq_client import ConnectionLost, Link
 from backupsync_aggregator.checkpoints.serialization import describe
 from backupsync_aggregator.network.transport import Part
 from backupsync_aggregator.program_code import OPTIMIZER_FILES

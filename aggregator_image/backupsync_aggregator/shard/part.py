@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 import torch
 
 from backupsync.errors import BackupSyncError
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import ParameterOrder, Parameters
+from backupsync.protocol.zmq_client import ConnectionLost
+from backupsync.protocol.zmq_client import Link as ClientLink
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory, trim_memory
 from backupsync.spec import WireSpec
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import ParameterOrder, Parameters
-from backupsync.zmq_client import ConnectionLost
-from backupsync.zmq_client import Link as ClientLink
 from backupsync_aggregator.network.reassembly import detached
 from backupsync_aggregator.network.transport import (
     Link,

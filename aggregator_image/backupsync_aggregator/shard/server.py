@@ -8,11 +8,11 @@ from typing import Final
 
 from msgspec import structs
 
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import Leave, Refused
+from backupsync.protocol.zmq_client import ConnectionLost
 from backupsync.runtime.malloc_tuning import trim_memory
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Leave, Refused
-from backupsync.zmq_client import ConnectionLost
 from backupsync_aggregator.shard import workers
 from backupsync_aggregator.shard.part import PartServer, ShardContext
 

@@ -14,14 +14,14 @@ import torch
 from backupsync.checkpoints.background_write import BackgroundWrite
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import CheckpointError
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
+from backupsync.protocol.wire.schema import chunks as split_bytes
 from backupsync.spec import JobSpec
 from backupsync.spec.store_urls import is_store_url
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
-from backupsync.wire.schema import chunks as split_bytes
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 from backupsync_aggregator.checkpoints.serialization import copy_tensors, restore, tensors_of
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, bytes_of, entry_of, write_tensors

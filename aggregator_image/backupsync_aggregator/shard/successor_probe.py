@@ -3,10 +3,10 @@
 import time
 from collections.abc import Callable
 
-from backupsync.connector import Connector
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.messages import Challenge
-from backupsync.zmq_client import ConnectionLost, Link
+from backupsync.protocol.connector import Connector
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.messages import Challenge
+from backupsync.protocol.zmq_client import ConnectionLost, Link
 
 
 class SuccessorProbe:

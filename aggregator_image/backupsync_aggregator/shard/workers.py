@@ -9,11 +9,11 @@ from typing import Final
 import torch
 import zmq
 
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.auth import attach_proof, matches
+from backupsync.protocol.wire.frames import Buffer, Rejected, decode, encode, largest_message
+from backupsync.protocol.wire.messages import Leave, ParameterOrder, RefusalCode, Refused
 from backupsync.spec import WireSpec
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.auth import attach_proof, matches
-from backupsync.wire.frames import Buffer, Rejected, decode, encode, largest_message
-from backupsync.wire.messages import Leave, ParameterOrder, RefusalCode, Refused
 from backupsync_aggregator.network.gradient_chunks import decode_chunk
 from backupsync_aggregator.network.transport import Link, Part, PeerUnreachable
 from backupsync_aggregator.store.incoming_gradients import all_finite

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 import torch
 
 from backupsync.errors import CheckpointError
+from backupsync.protocol.wire.frames import Buffer, Rejected
+from backupsync.protocol.wire.messages import RefusalCode, Roles, TensorEntry
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema, union
 from backupsync.spec import JobSpec
-from backupsync.wire.frames import Buffer, Rejected
-from backupsync.wire.messages import RefusalCode, Roles, TensorEntry
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema, union
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import State
 from backupsync_aggregator.round.effects import Apply

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from backupsync.checkpoints.background_write import WriteCancelled
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer
 from backupsync_aggregator.network.shard_links import PendingReply, ShardLink, ShardLinks
 
 

@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.spec import JobSpec
-from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import SavedState

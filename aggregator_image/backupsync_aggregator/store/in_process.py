@@ -8,12 +8,12 @@ from typing import Self
 import torch
 
 from backupsync.errors import BackupSyncError
+from backupsync.protocol.wire.frames import Rejected
+from backupsync.protocol.wire.messages import RefusalCode
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed
-from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import RefusalCode
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.model_change_migration import (
     migrate_roles,
 )

@@ -13,12 +13,12 @@ from weakref import WeakKeyDictionary
 
 import torch
 
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.frames import Buffer, Rejected, largest_message
+from backupsync.protocol.wire.messages import Buffers, Chunk, Commit, RefusalCode
+from backupsync.protocol.wire.schema import Schema
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync.spec import WireSpec
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.frames import Buffer, Rejected, largest_message
-from backupsync.wire.messages import Buffers, Chunk, Commit, RefusalCode
-from backupsync.wire.schema import Schema
-from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.gradient_chunks import decode_chunk
 from backupsync_aggregator.network.reassembly import Assembly, GradientLayout, require_payload
 from backupsync_aggregator.round.events import GradientResent, MemberId

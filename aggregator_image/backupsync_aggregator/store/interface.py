@@ -7,12 +7,12 @@ The store's own methods take decisions and return scalars. Tensor bytes pass onl
 from collections.abc import Mapping
 from typing import Protocol
 
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import Buffers, Chunk, Commit, Roles
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync.spec import JobSpec
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Buffers, Chunk, Commit, Roles
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema
-from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.checkpoints.tensor_files import Tensors
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import GradientResent, MemberId, Prepared

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from backupsync.gradient_noise import NoiseMeter
+from backupsync.analysis.gradient_noise import NoiseMeter
 from backupsync.spec import JobSpec, ManifestError
 from backupsync.trace import Noticed, Pace, read_trace
 from backupsync_aggregator.store.interface import ParameterStore

@@ -11,13 +11,13 @@ from typing import Final
 
 import torch
 
-from backupsync.memory_needs import MEBIBYTE, MemoryNeeds, ServerRole, server_template
+from backupsync.analysis.memory_needs import MEBIBYTE, MemoryNeeds, ServerRole, server_template
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import ITEM_BYTES, Schema, elements
 from backupsync.spec import JobSpec
 from backupsync.spec.pods import list_at, value_at
 from backupsync.spec.store_urls import is_store_url
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import ITEM_BYTES, Schema, elements
 from backupsync_aggregator.checkpoints.file_sizes import optimizer_state_bytes
 from backupsync_aggregator.checkpoints.serialization import state_dtype
 from backupsync_aggregator.store.sharded_model import divide

@@ -17,12 +17,12 @@ import torch
 
 from backupsync.checkpoints.layout import AGGREGATOR_STATE, SCRATCH, shard_state_file
 from backupsync.checkpoints.shard_files import SHARDED_FORMAT, StoredPiece, StoredTensor, in_aligned_order
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.partition import Partition
-from backupsync.wire.schema import chunks
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.partition import Partition
+from backupsync.protocol.wire.schema import chunks
 from backupsync_aggregator.checkpoints.directory import NO_SPACE_ERRORS
 from backupsync_aggregator.checkpoints.serialization import (
     GROUP_STATE,

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Final, NamedTuple
 
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import Leave
 from backupsync.runtime.logs import printable
 from backupsync.spec import JobSpec
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Leave
 from backupsync_aggregator.network.shard_links import PendingReply, ShardLink, ShardLinks, ShardLost
 from backupsync_aggregator.store.copied_parts import CopiedParts
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings

@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Container
 from typing import Final, NamedTuple
 
-from backupsync.mirrors import choose_mirrors
+from backupsync.analysis.mirrors import choose_mirrors
+from backupsync.protocol.wire.messages import Leave
 from backupsync.spec import JobSpec
-from backupsync.wire.messages import Leave
 from backupsync_aggregator.network.shard_links import ShardLink
 from backupsync_aggregator.store.shard_parts import Mirror, Part, ShardParts
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from itertools import count, repeat
 from typing import Final, Literal, NamedTuple
 
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer, Rejected
-from backupsync.wire.messages import (
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer, Rejected
+from backupsync.protocol.wire.messages import (
     Buffers,
     Chunk,
     Commit,
@@ -20,9 +20,9 @@ from backupsync.wire.messages import (
     Shards,
     ShardUnreachable,
 )
-from backupsync.wire.partition import Partition
-from backupsync.wire.schema import Schema, elements
-from backupsync.wire.shared_memory import SharedMemory
+from backupsync.protocol.wire.partition import Partition
+from backupsync.protocol.wire.schema import Schema, elements
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync_aggregator.network.shard_links import ShardLink, ShardLost
 from backupsync_aggregator.round.effects import Apply, Contribution
 from backupsync_aggregator.round.events import GradientResent, MemberId, Prepared

@@ -8,11 +8,11 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 import torch
 
 from backupsync.errors import CheckpointError
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.partition import Piece
-from backupsync.wire.schema import ITEM_BYTES, chunks
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.partition import Piece
+from backupsync.protocol.wire.schema import ITEM_BYTES, chunks
 from backupsync_aggregator.checkpoints.tensor_files import bytes_of, entry_of
 from backupsync_aggregator.store.shard_parts import ShardParts
 

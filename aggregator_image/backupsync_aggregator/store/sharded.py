@@ -13,13 +13,13 @@ from typing import Final, Self
 
 import torch
 
-from backupsync.gradient_noise import NoiseSample
+from backupsync.analysis.gradient_noise import NoiseSample
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema, Slot
 from backupsync.spec import JobSpec
 from backupsync.trace import Noticed
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema, Slot
 from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import SavedState, build_document, state_key
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, whole

@@ -10,15 +10,15 @@ from itertools import chain, count, repeat
 import torch
 
 from backupsync.errors import BackupSyncError
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.partition import Partition, Piece, assign_owners
+from backupsync.protocol.wire.schema import Schema, Section, without_program_state
 from backupsync.runtime.exit_codes import COUPLES_TENSORS
 from backupsync.runtime.malloc_tuning import release_freed_memory
 from backupsync.spec import ManifestError, Problem
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.partition import Partition, Piece, assign_owners
-from backupsync.wire.schema import Schema, Section, without_program_state
 from backupsync_aggregator.checkpoints.model_change_migration import cast_to_state
 from backupsync_aggregator.checkpoints.serialization import (
     CheckpointContents,

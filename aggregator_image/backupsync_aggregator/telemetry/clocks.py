@@ -7,10 +7,10 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import UNSET
 
-from backupsync.gradient_noise import NoiseSample
-from backupsync.metrics.window_stats import is_duration
+from backupsync.analysis.gradient_noise import NoiseSample
+from backupsync.analysis.metrics.window_stats import is_duration
+from backupsync.protocol.wire.messages import Timing
 from backupsync.trace import Gradient, Iteration
-from backupsync.wire.messages import Timing
 from backupsync_aggregator.round.events import MemberId
 
 _LOOK_BACK: Final = 128

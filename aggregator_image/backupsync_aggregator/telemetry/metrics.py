@@ -8,9 +8,9 @@ from typing import Final
 from prometheus_client import Gauge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from backupsync.control_api import AggregatorStatus, AggregatorTiming
-from backupsync.metrics.common import CommonMetrics
-from backupsync.metrics.families import OptionalMetrics
+from backupsync.analysis.metrics.common import CommonMetrics
+from backupsync.analysis.metrics.families import OptionalMetrics
+from backupsync.protocol.control_api import AggregatorStatus, AggregatorTiming
 from backupsync.runtime.cpu_usage import CpuCounters
 from backupsync_aggregator.telemetry.optional_metrics import mirror_families, shard_families
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings

@@ -10,7 +10,7 @@ from typing import Final
 from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from backupsync.control_api import PartStatus, ShardStatus
+from backupsync.protocol.control_api import PartStatus, ShardStatus
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 
 _SHARD_STATES: Final = ("Missing", "Waiting", "Live", "Leaving", "Lost")

@@ -9,17 +9,17 @@ from statistics import median
 import msgspec
 
 from backupsync import reasons
-from backupsync.best_and_mean_metrics import mean_of
-from backupsync.metrics.window_builder import WindowBuilder
-from backupsync.metrics.window_stats import sample_of
+from backupsync.analysis.best_and_mean_metrics import mean_of
+from backupsync.analysis.metrics.window_builder import WindowBuilder
+from backupsync.analysis.metrics.window_stats import sample_of
+from backupsync.analysis.run_warnings import RunCounters
+from backupsync.analysis.run_warnings.checks import SUMMED_UP
+from backupsync.analysis.run_warnings.counters import CANCELLED_EVALUATIONS
+from backupsync.analysis.waiting.parameter_server import GradientWaits
+from backupsync.protocol.wire.messages import Outcome
 from backupsync.reasons import Remark
-from backupsync.run_warnings import RunCounters
-from backupsync.run_warnings.checks import SUMMED_UP
-from backupsync.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.runtime.cpu_usage import CpuTimes
 from backupsync.trace import Ended, Evaluation, Gradient, Header, Iteration, Line, Noticed, Waiting
-from backupsync.waiting.parameter_server import GradientWaits
-from backupsync.wire.messages import Outcome
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.telemetry.metrics import Metrics

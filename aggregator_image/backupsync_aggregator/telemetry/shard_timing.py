@@ -12,7 +12,7 @@ from itertools import pairwise
 from statistics import median, median_low
 from typing import Final
 
-from backupsync.status_fields import ShardMetrics
+from backupsync.protocol.status_fields import ShardMetrics
 
 _WINDOW_ITERATIONS: Final = 10
 _WINDOW_SECONDS: Final = 3.0

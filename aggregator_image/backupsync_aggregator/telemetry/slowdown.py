@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from statistics import median
 from typing import Final, NamedTuple
 
-from backupsync.control_api import AggregatorTiming, SlowdownCause
+from backupsync.protocol.control_api import AggregatorTiming, SlowdownCause
 from backupsync.runtime.cpu_usage import CpuTimes
 
 MIN_DELAY_SECONDS: Final = 0.02

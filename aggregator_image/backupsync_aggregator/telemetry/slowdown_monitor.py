@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Final
 
-from backupsync.control_api import AggregatorTiming
-from backupsync.metrics.window_stats import is_duration
+from backupsync.analysis.metrics.window_stats import is_duration
+from backupsync.protocol.control_api import AggregatorTiming
 from backupsync.runtime.cpu_usage import CpuTimes
 from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership, Traffic
 from backupsync_aggregator.telemetry.slowdown import History, Window, advance, delay_matters

@@ -19,8 +19,8 @@ from typing import IO, Final
 import msgspec
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists
 from backupsync.report.trace_accumulator import Accumulator
+from backupsync.runtime.file_status import exists
 from backupsync.trace import SUMMED_VERSION, Header, Iteration, Line, Resumed, TraceError, TraceWriter
 from backupsync.trace.files import MIN_TRACE_BYTES, decode, encode, resumed_in
 

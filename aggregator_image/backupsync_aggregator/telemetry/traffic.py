@@ -4,9 +4,9 @@ from typing import Final
 
 from msgspec import structs
 
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import AggregationSpec
 from backupsync.trace import Traffic
-from backupsync.wire.schema import Schema
 
 _ONE_HOST: Final = ("ipc://", "tcp://127.", "tcp://localhost:", "tcp://[::1]:")
 _TOLERANCE: Final = 0.1

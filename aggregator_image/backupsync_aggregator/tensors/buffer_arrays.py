@@ -13,8 +13,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from backupsync.wire.frames import Buffer
-from backupsync.wire.schema import ALIGNMENT, ITEM_BYTES, Slot
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.schema import ALIGNMENT, ITEM_BYTES, Slot
 from backupsync_aggregator.tensors.flat_storage import DTYPES, PIECE_ELEMENTS
 
 Bits = np.ndarray[Any, Any]

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 from torch.nn.functional import normalize
 
-from backupsync.wire.buffer_rules import is_averaged, is_statistic
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import (
+from backupsync.protocol.wire.buffer_rules import is_averaged, is_statistic
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import (
     FLOATING,
     ITEM_BYTES,
     NUMBER_PREFIX,

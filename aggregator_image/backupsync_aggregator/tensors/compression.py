@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
 
-from backupsync.wire.frames import Buffer
-from backupsync.wire.quantization import DeltaForm, apply_delta, encode_delta, piece_sizes
-from backupsync.wire.schema import Schema, chunks
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.quantization import DeltaForm, apply_delta, encode_delta, piece_sizes
+from backupsync.protocol.wire.schema import Schema, chunks
 
 _FLOAT32_BYTES: Final = 4
 _KEPT: Final = 3

@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple
 from backupsync import reasons
 from backupsync.optim.arguments import numbers
 from backupsync.optim.optimizer import assign_groups
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.reasons import Remark
 from backupsync.spec import OptimizerSpec, Problem
-from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.lr_schedulers import ScheduleConfig
 from backupsync_aggregator.tensors.optimizer_checks import FIELD as OPTIMIZER
 

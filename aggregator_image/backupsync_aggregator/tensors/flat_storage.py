@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import torch
 
-from backupsync.wire.frames import Buffer
-from backupsync.wire.schema import ITEM_BYTES, Schema, Slot, elements
-from backupsync.wire.shared_memory import SharedMemory
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.schema import ITEM_BYTES, Schema, Slot, elements
+from backupsync.protocol.wire.shared_memory import SharedMemory
 
 DTYPES: Final = {name: getattr(torch, name) for name in ITEM_BYTES}  # the wire uses torch's own dtype names
 PIECE_ELEMENTS: Final = 512 * 1024

@@ -12,10 +12,10 @@ from itertools import pairwise
 import numpy as np
 import torch
 
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.tensors.flat_storage import LARGEST_CUT, Part, copy_in, even_cuts, slot_view
 from backupsync_aggregator.tensors.parallel import run_in_order
 

@@ -3,12 +3,12 @@
 from typing import Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.formatting import format_count
 from backupsync.optim.optimizer import KIND, assign_groups
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema
 from backupsync.reasons import Remark
+from backupsync.runtime.formatting import format_count
 from backupsync.spec import OptimizerSpec
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.optimizer_checks import FIELD
 
 _SUMMARIZED_GROUPS: Final = 6

@@ -4,10 +4,14 @@ from collections.abc import Sequence
 
 from backupsync.optim.described import TORCH_MODULE, is_elementwise, is_from_torch, optimizer_class
 from backupsync.optim.optimizer import IMPLEMENTATION, KIND, assign_groups
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.optimizer_description import (
+    DescribedGroup,
+    DescribedOptimizer,
+    OptimizerDescription,
+)
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec, OptimizerSpec
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.optimizer_description import DescribedGroup, DescribedOptimizer, OptimizerDescription
-from backupsync.wire.schema import Schema
 
 
 def job_optimizer(

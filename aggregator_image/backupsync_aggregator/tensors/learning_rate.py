@@ -19,9 +19,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from backupsync.formatting import format_count
-from backupsync.gradient_noise import NoiseMeter, adascale_gain, rate_factor
+from backupsync.analysis.gradient_noise import NoiseMeter, adascale_gain, rate_factor
 from backupsync.optim.optimizer import assign_groups
+from backupsync.protocol.wire.messages import GroupValues, Keywords
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import Schema
+from backupsync.runtime.formatting import format_count
 from backupsync.spec import (
     JobSpec,
     ManifestError,
@@ -34,9 +37,6 @@ from backupsync.spec import (
 )
 from backupsync.trace import Header, Line, Pace, Resumed
 from backupsync.trace.migration import recorded_pace
-from backupsync.wire.messages import GroupValues, Keywords
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.shadow_schedule import Schedule
 
 Paces = list[tuple[int, Pace]]

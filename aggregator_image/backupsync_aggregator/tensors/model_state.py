@@ -16,15 +16,15 @@ from typing import Any
 
 import torch
 
+from backupsync.analysis.gradient_noise import NoiseSample
 from backupsync.errors import BackupSyncError, CheckpointError
-from backupsync.gradient_noise import NoiseSample
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import GroupValues
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.quantization import delta_form
+from backupsync.protocol.wire.schema import Schema, Slot
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync.spec import JobSpec
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import GroupValues
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.quantization import delta_form
-from backupsync.wire.schema import Schema, Slot
-from backupsync.wire.shared_memory import SharedMemory
 from backupsync_aggregator.tensors.buffer_mean import BufferState
 from backupsync_aggregator.tensors.compression import QuantizedParameters
 from backupsync_aggregator.tensors.flat_storage import (

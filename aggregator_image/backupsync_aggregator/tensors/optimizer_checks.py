@@ -17,9 +17,9 @@ from backupsync.optim.optimizer import (
     optimizer_classes,
     trial_step,
 )
+from backupsync.protocol.wire.messages import TensorEntry
 from backupsync.spec import OptimizerSpec, Problem
 from backupsync.spec.suggestions import in_program_or_ddp_mode
-from backupsync.wire.messages import TensorEntry
 
 FIELD: Final = "spec.training.optimizer"
 

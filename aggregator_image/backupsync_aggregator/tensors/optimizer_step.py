@@ -8,8 +8,8 @@ import torch
 
 from backupsync.optim.described import build_described, is_from_torch
 from backupsync.optim.plain_values import flat_state, from_plain, from_plain_settings, nested_state, to_plain
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.flat_storage import MasterWeights, Part, Piece
 from backupsync_aggregator.tensors.job_optimizer import import_classes, only_elementwise
 

@@ -10,9 +10,9 @@ import torch
 from backupsync.errors import BackupSyncError
 from backupsync.optim.described import build_described
 from backupsync.optim.plain_values import flat_state, from_plain_settings
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.schema import elements
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.schema import elements
 from backupsync_aggregator.tensors.job_optimizer import (
     class_path,
     only_from_torch,

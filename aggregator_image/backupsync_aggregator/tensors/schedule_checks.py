@@ -17,10 +17,10 @@ from backupsync.optim.arguments import (
     number,
     numbers,
 )
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.reasons import Remark
 from backupsync.spec import OptimizerSpec, Problem, ScheduleSpec, TrainingSpec
 from backupsync.spec.suggestions import in_program_or_ddp_mode
-from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.cyclic_schedule_checks import (
     PER_GROUP,
     AnyOptimizer,

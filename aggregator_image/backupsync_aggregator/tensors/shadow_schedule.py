@@ -10,8 +10,8 @@ import torch
 
 from backupsync.optim.optimizer import KIND, Group, assign_groups, build, optimizer_classes
 from backupsync.optim.plain_values import from_plain, to_plain
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.spec import OptimizerSpec, ScheduleSpec
-from backupsync.wire.optimizer_description import OptimizerDescription
 from backupsync_aggregator.tensors.lr_schedulers import (
     BuiltScheduler,
     build_scheduler,

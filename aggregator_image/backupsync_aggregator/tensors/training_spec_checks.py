@@ -1,7 +1,7 @@
 """The checks of `spec.training` that need torch; they run before a job starts."""
 
+from backupsync.protocol.wire.schema import FLOATING, Schema
 from backupsync.spec import JobSpec, ManifestError, OptimizerSpec, Problem, TrainingSpec
-from backupsync.wire.schema import FLOATING, Schema
 from backupsync_aggregator.tensors.learning_rate import pace_of
 from backupsync_aggregator.tensors.optimizer_checks import FIELD, group_problems, optimizer_problems
 from backupsync_aggregator.tensors.schedule_checks import learning_rate_warning, schedule_problems

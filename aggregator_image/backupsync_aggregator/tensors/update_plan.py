@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from backupsync.gradient_noise import NoiseSample, sample_noise
+from backupsync.analysis.gradient_noise import NoiseSample, sample_noise
+from backupsync.protocol.wire.messages import GroupValues
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec, Scaling
-from backupsync.wire.messages import GroupValues
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate, Rates
 

@@ -11,9 +11,9 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.formatting import format_short_duration
-from backupsync.kube.job_status import is_aggregator_silent, live_workers_if_known, workers_column
+from backupsync.planner.kube.job_status import is_aggregator_silent, live_workers_if_known, workers_column
 from backupsync.report.comparison import disambiguate
+from backupsync.runtime.formatting import format_short_duration
 from backupsync_client.cluster import Client, ClusterError, Forbidden
 from backupsync_client.cluster.connection import RetryPolicy
 from backupsync_client.display import Display, LiveDisplay, PlainDisplay

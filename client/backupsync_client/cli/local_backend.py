@@ -12,13 +12,13 @@ from pydantic import ValidationError
 from rich.table import Table
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists, names_in
-from backupsync.formatting import format_short_duration
-from backupsync.kube import names
-from backupsync.kube.job_status import job_time, remaining_seconds
-from backupsync.lifecycle.state.straggler_status import applied_rule
-from backupsync.lifecycle.types import ReplicaId, Role
+from backupsync.planner.kube import names
+from backupsync.planner.kube.job_status import job_time, remaining_seconds
+from backupsync.planner.lifecycle.state.straggler_status import applied_rule
+from backupsync.planner.lifecycle.types import ReplicaId, Role
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats
+from backupsync.runtime.file_status import exists, names_in
+from backupsync.runtime.formatting import format_short_duration
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.ddp import why_not_suspended
 from backupsync.spec.defaults import defaults_of

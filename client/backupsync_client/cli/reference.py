@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import typer.main
 
-from backupsync import status_fields
-from backupsync.markdown import markdown_table
+from backupsync.protocol import status_fields
 from backupsync.reference.formats import struct_sections
+from backupsync.runtime.markdown import markdown_table
 from backupsync_client import job_types
 from backupsync_client.cli.app import app
 from backupsync_client.cli.help import default_of, spelling

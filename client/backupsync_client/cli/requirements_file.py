@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
-from backupsync.bounded_reading import read_bounded
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists, is_dir
+from backupsync.runtime.bounded_reading import read_bounded
+from backupsync.runtime.file_status import exists, is_dir
 from backupsync.spec import ProgramSpec
 from backupsync.spec.yaml_limits import MAX_BYTES
 from backupsync_client.cluster.passwords import PIP_VARIABLE, has_password, hide_passwords

@@ -10,9 +10,9 @@ import typer
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_dir, is_file
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.kube.template_validation import container_of, template_problems
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.kube.template_validation import container_of, template_problems
+from backupsync.runtime.file_status import is_dir, is_file
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec.defaults import VOLUME_SIZE, defaults_of
 from backupsync.spec.manifest import parse_manifest_file

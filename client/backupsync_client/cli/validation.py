@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_dir, is_file
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.kube.shared_claims import permission_warnings
-from backupsync.kube.template_validation import (
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.kube.shared_claims import permission_warnings
+from backupsync.planner.kube.template_validation import (
     check_fields,
     gpu_warnings,
     template_problems,
     template_warnings,
 )
+from backupsync.runtime.file_status import is_dir, is_file
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob, ManifestError, Problem
 from backupsync.spec.manifest import NO_OVERRIDES, parse_manifest_file

@@ -9,7 +9,7 @@ from pathlib import PurePosixPath
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.spec.quantities import is_quantity, parse_quantity
 from backupsync_client.cluster.project_upload.program_configmap import ensure_field, worker_container
 

@@ -1,6 +1,6 @@
 """Python client for BackupSyncJobs on Kubernetes: `from backupsync.cluster import Client`."""
 
-from backupsync.status_fields import Aggregator, AppliedRule, JobTime, Member, Progress, Workers
+from backupsync.protocol.status_fields import Aggregator, AppliedRule, JobTime, Member, Progress, Workers
 from backupsync_client.cluster.client import Client
 from backupsync_client.cluster.errors import (
     ClusterError,

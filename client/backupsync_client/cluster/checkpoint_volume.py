@@ -11,12 +11,17 @@ from typing import Any, Final
 import msgspec
 
 from backupsync.checkpoints.layout import ABANDONED, DOCUMENT, MODEL, PATTERN
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import CheckpointLocation, checkpoint_location, run_directory, run_uid
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.kube.names import CHECKPOINT_DIRECTORY, claim_name
-from backupsync.kube.security_context import container_security, pod_security, without_fs_group
-from backupsync.kube.template_validation import container_of, pod_spec_of, user_of
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import (
+    CheckpointLocation,
+    checkpoint_location,
+    run_directory,
+    run_uid,
+)
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.kube.names import CHECKPOINT_DIRECTORY, claim_name
+from backupsync.planner.kube.security_context import container_security, pod_security, without_fs_group
+from backupsync.planner.kube.template_validation import container_of, pod_spec_of, user_of
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec import BackupSyncJob, stored_job
 from backupsync.spec.retired import is_retired

@@ -4,8 +4,8 @@ import time
 from contextlib import suppress
 from typing import Final
 
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import checkpoint_location
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.checkpoint_volume import list_runs, parse_job, retained_runs
 from backupsync_client.cluster.connection import Connection, Object, RetryPolicy, with_retries

@@ -26,8 +26,13 @@ from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.checkpoints.resume_iteration import CheckpointListing, files_of
 from backupsync.checkpoints.safetensors_file import Damaged, model_run, read_header
 from backupsync.errors import CheckpointError
-from backupsync.file_status import exists
-from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location, resume_uid, run_uid
+from backupsync.planner.kube.checkpoint_storage import (
+    aggregator_location,
+    checkpoint_location,
+    resume_uid,
+    run_uid,
+)
+from backupsync.runtime.file_status import exists
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec.pods import value_at
 from backupsync_client.cluster import paths

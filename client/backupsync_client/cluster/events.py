@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.spec.job import KIND
 from backupsync.spec.retired import job_of_retired_pod
 from backupsync_client.cluster import paths

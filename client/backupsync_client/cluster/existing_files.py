@@ -9,7 +9,7 @@ from typing import Final
 
 from backupsync.checkpoints.layout import CLAIMS, ClaimOwner, claim_file, highest_claim
 from backupsync.checkpoints.safetensors_file import model_run
-from backupsync.file_status import exists, is_file, names_in
+from backupsync.runtime.file_status import exists, is_file, names_in
 from backupsync_client.cluster.errors import Conflict
 
 DOWNLOAD_LOG: Final = ".backupsync-downloads"

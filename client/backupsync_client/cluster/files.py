@@ -16,7 +16,7 @@ import msgspec
 
 from backupsync import reasons
 from backupsync.checkpoints.layout import UID_PATTERN
-from backupsync.kube.checkpoint_storage import checkpoint_location, resume_uid, run_uid
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location, resume_uid, run_uid
 from backupsync.runtime.working_directory import OWN_DIRECTORY, collision_directory
 from backupsync.upload.working_copy import COPY_LOG
 from backupsync_client.cluster.checkpoint_volume import (

@@ -3,10 +3,10 @@
 from pathlib import Path
 from typing import Final
 
-from backupsync.best_and_mean_metrics import Best
+from backupsync.analysis.best_and_mean_metrics import Best
 from backupsync.checkpoints.layout import BEST
 from backupsync.checkpoints.safetensors_file import model_iteration
-from backupsync.formatting import format_count, join_clauses
+from backupsync.runtime.formatting import format_count, join_clauses
 
 _REMEDY: Final = (
     "download it again after the next checkpoint, or set a lower checkpoint.everySeconds to get one sooner"

@@ -3,7 +3,7 @@
 from typing import Final
 from urllib.parse import quote
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 
 JOBS: Final = f"/apis/{names.GROUP}/{names.VERSION}"
 

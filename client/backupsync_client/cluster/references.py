@@ -5,8 +5,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from backupsync.kube.names import claim_name
-from backupsync.kube.shared_claims import permission_warnings
+from backupsync.planner.kube.names import claim_name
+from backupsync.planner.kube.shared_claims import permission_warnings
 from backupsync.spec.pods import value_at
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.checkpoint_volume import submitted_job

@@ -8,15 +8,15 @@ from typing import Final
 from pydantic import ValidationError
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import (
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import (
     checkpoint_location,
     requested_size,
     run_directory,
     run_uid,
     size_of,
 )
-from backupsync.kube.template_validation import template_problems
+from backupsync.planner.kube.template_validation import template_problems
 from backupsync.spec.quantities import parse_quantity
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job, submitted_job

@@ -7,8 +7,13 @@ from msgspec import structs
 from backupsync.checkpoints.layout import CLAIMS, ClaimOwner, claim_file, highest_claim
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import checkpoint_location, resume_problem, resume_uid, run_uid
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import (
+    checkpoint_location,
+    resume_problem,
+    resume_uid,
+    run_uid,
+)
 from backupsync.spec import JobSpec
 from backupsync.spec.resume import FixedSettings, check_fixed_settings, check_same_kind, describe_source
 from backupsync_client.cluster.checkpoint_volume import parse_job, submitted_job

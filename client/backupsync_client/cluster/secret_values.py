@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.spec.pods import value_at
 from backupsync_client.cluster.connection import Object
 from backupsync_client.cluster.passwords import PIP_VARIABLE, hide_passwords, replace_passwords

@@ -9,10 +9,10 @@ from typing import Any, Final
 from msgspec import Struct, structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import checkpoint_location, resume_problem, sharing_problem
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.kube.template_validation import (
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location, resume_problem, sharing_problem
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.kube.template_validation import (
     check_fields,
     gpu_warnings,
     template_problems,

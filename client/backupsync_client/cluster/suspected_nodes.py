@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Final
 
-from backupsync.kube.suspicions import (
+from backupsync.planner.kube.suspicions import (
     CLEARED_ANNOTATION,
     MalformedAnnotation,
     StoredSuspicion,

@@ -13,11 +13,11 @@ import msgspec
 from prometheus_client.parser import text_string_to_metric_families
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, Desired
 from backupsync.errors import BackupSyncError
+from backupsync.planner.stragglers import Samples, Series, samples_of, unusable_samples
+from backupsync.planner.stragglers.samples import HEARTBEAT, METRICS
+from backupsync.protocol.control_api import AggregatorStatus, Desired
 from backupsync.spec import StragglerSpec
-from backupsync.stragglers import Samples, Series, samples_of, unusable_samples
-from backupsync.stragglers.samples import HEARTBEAT, METRICS
 
 POLL_SECONDS = 0.2
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024

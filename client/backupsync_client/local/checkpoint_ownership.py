@@ -20,7 +20,7 @@ from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import RECORD_PATTERN
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_dir, is_symlink
+from backupsync.runtime.file_status import is_dir, is_symlink
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local.files import temporary_prefix, write_atomically
 from backupsync_client.retired_jobs import PROGRESS_FILE

@@ -14,7 +14,7 @@ from importlib import import_module
 from multiprocessing.connection import Connection, wait
 from typing import Any, Final
 
-from backupsync.launch_config import Launch, to_environment
+from backupsync.protocol.launch_config import Launch, to_environment
 from backupsync.runtime.crash_output import enable_crash_reports, list_no_modules
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.inherited_attributes import ASSIGNMENTS

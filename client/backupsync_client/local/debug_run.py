@@ -19,10 +19,10 @@ from typing import Final
 
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus, Desired, DesiredMember
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import Launch, control_token, to_environment
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.control_api import AggregatorStatus, Desired, DesiredMember
+from backupsync.protocol.launch_config import Launch, control_token, to_environment
 from backupsync.runtime import termination_message
 from backupsync.runtime.exit_codes import killed_by
 from backupsync.runtime.import_path import program_directory_of

@@ -10,15 +10,12 @@ from multiprocessing.connection import wait
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists
-from backupsync.launch_config import control_token
-from backupsync.lifecycle import must_persist, plan
-from backupsync.lifecycle.roles.aggregator import overdue_seconds
-from backupsync.lifecycle.roles.ddp.supervisors import attempt_id
-from backupsync.lifecycle.state.descriptions import name_of
-from backupsync.lifecycle.types import (
+from backupsync.planner.lifecycle import must_persist, plan
+from backupsync.planner.lifecycle.roles.aggregator import overdue_seconds
+from backupsync.planner.lifecycle.roles.ddp.supervisors import attempt_id
+from backupsync.planner.lifecycle.state.descriptions import name_of
+from backupsync.planner.lifecycle.types import (
     Action,
     Delete,
     EmitEvent,
@@ -31,7 +28,11 @@ from backupsync.lifecycle.types import (
     Start,
     Stop,
 )
+from backupsync.planner.stragglers import WorkerHealth
+from backupsync.protocol.control_api import AggregatorStatus
+from backupsync.protocol.launch_config import control_token
 from backupsync.runtime.exit_codes import Exit, killed_by
+from backupsync.runtime.file_status import exists
 from backupsync.runtime.signals import Waker
 from backupsync.runtime.termination_message import (
     LOST_PEER,
@@ -40,7 +41,6 @@ from backupsync.runtime.termination_message import (
     parse_rank_failure,
 )
 from backupsync.spec import BackupSyncJob
-from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
 from backupsync_client.local.events import Event, Observer, Snapshot, append_event, event
 from backupsync_client.local.job_kinds import kind_of

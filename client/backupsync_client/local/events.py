@@ -9,10 +9,10 @@ import msgspec
 from msgspec import Struct
 
 from backupsync import reasons
-from backupsync.bounded_reading import line_blocks
-from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
-from backupsync.lifecycle.types import JobStatus, Replica
+from backupsync.planner.lifecycle.types import JobStatus, Replica
+from backupsync.protocol.control_api import AggregatorStatus
+from backupsync.runtime.bounded_reading import line_blocks
 from backupsync.runtime.output_records import OutputRecord
 from backupsync.spec import BackupSyncJob
 

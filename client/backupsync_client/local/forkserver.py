@@ -13,7 +13,7 @@ from multiprocessing.process import BaseProcess
 from multiprocessing.util import get_temp_dir
 from typing import Any, Final
 
-from backupsync.launch_config import HASH_SEED_VARIABLE, hash_seed
+from backupsync.protocol.launch_config import HASH_SEED_VARIABLE, hash_seed
 from backupsync.runtime.import_path import hide_main_module
 from backupsync_client.local.sockets import directory_for_sockets, remove_on_close
 

@@ -9,15 +9,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
-from backupsync.formatting import format_count
+from backupsync.protocol.control_api import AggregatorStatus
+from backupsync.runtime.formatting import format_count
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.spec.ddp import FIXED_SIZE
 from backupsync_client.local.sockets import reserved_free_port
 
 if TYPE_CHECKING:  # importing the planner would slow down the fork that validates a job
-    from backupsync.lifecycle.types import JobStatus, ReplicaId
+    from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
     from backupsync_client.local.launch_config import LaunchBuilder
     from backupsync_client.local.processes import ProcessConfig
 

@@ -15,11 +15,11 @@ from backupsync.checkpoints.layout import MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import CheckpointListing, no_checkpoints_error, record_file
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists, is_dir
 from backupsync.inject import Profile
-from backupsync.launch_config import hash_seed
-from backupsync.lifecycle import allow_other_program, reopen
-from backupsync.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle import allow_other_program, reopen
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.protocol.launch_config import hash_seed
+from backupsync.runtime.file_status import exists, is_dir
 from backupsync.runtime.import_path import program_directory_of, require_utf8_paths
 from backupsync.spec import BackupSyncJob, JobSpec, ManifestError
 from backupsync.spec.defaults import Backend, resolved_job

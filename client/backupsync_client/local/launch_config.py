@@ -15,15 +15,15 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists
 from backupsync.inject import local_node
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.launch_config import NODE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
-from backupsync.lifecycle.roles.ddp.supervisors import with_supervision
-from backupsync.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.lifecycle.roles.ddp.supervisors import with_supervision
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.protocol.control_api import Desired
+from backupsync.protocol.launch_config import NODE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.runtime import termination_message
+from backupsync.runtime.file_status import exists
 from backupsync.spec import BackupSyncJob, JobSpec, Transport
 from backupsync_client.local.child_process import DDP_WORKER
 from backupsync_client.local.forkserver import call_in_fork

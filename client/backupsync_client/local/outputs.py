@@ -8,9 +8,9 @@ from pathlib import Path
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists, is_file
-from backupsync.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.report import Report, from_trace
+from backupsync.runtime.file_status import exists, is_file
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import read_trace
 from backupsync_client.local.events import Observer, Snapshot

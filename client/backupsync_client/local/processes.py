@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from backupsync.launch_config import Launch
-from backupsync.lifecycle.state.descriptions import MESSAGE_LIMIT
-from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.state.descriptions import MESSAGE_LIMIT
+from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.protocol.launch_config import Launch
 from backupsync.runtime.crash_output import FATAL_PREFIX, strip_native_details, summarize_crash
 from backupsync.runtime.exit_codes import NO_DEBUGGER, ExitKind, kind_of
 from backupsync.runtime.logs import as_text, printable, without_routine_lines

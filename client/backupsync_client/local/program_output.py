@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from backupsync.formatting import format_count
+from backupsync.runtime.formatting import format_count
 from backupsync.runtime.output_records import OutputRecord
 
 MAX_CHARACTERS: Final = 4 << 20

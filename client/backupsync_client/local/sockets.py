@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists
+from backupsync.runtime.file_status import exists
 
 MAX_DIRECTORY_BYTES: Final = 70
 """A socket's path has at most 107 bytes (unix(7)), and multiprocessing appends 33."""

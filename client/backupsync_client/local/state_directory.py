@@ -18,17 +18,17 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 from pydantic import ValidationError
 
-from backupsync.bounded_reading import MAX_STORED_BYTES, read_bounded
 from backupsync.checkpoints.layout import CheckpointKey, complete_checkpoints
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists, is_dir, is_symlink, names_in
-from backupsync.lifecycle.types import JobStatus
-from backupsync.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
+from backupsync.planner.stragglers import WorkerHealth
+from backupsync.runtime.bounded_reading import MAX_STORED_BYTES, read_bounded
+from backupsync.runtime.file_status import exists, is_dir, is_symlink, names_in
 from backupsync.spec import BackupSyncJob, stored_job
 from backupsync.spec.retired import is_retired
 from backupsync.spec.store_urls import is_store_url
-from backupsync.stragglers import WorkerHealth
 from backupsync_client.local.files import (
     JobLock,
     exclusive_lock,

@@ -9,7 +9,7 @@ from backupsync.checkpoints.layout import MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists
+from backupsync.runtime.file_status import exists
 from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.spec.resume import WITH_REPLACE, describe_source
 from backupsync.spec.storage import WarmStartSpec

@@ -9,7 +9,7 @@ from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
 from backupsync_client.plotting.report_panels import time_unit
 
 if TYPE_CHECKING:
-    from backupsync.backup_advisor import Advice, Split
+    from backupsync.analysis.backup_advisor import Advice, Split
 
 
 def plot(advice: "Advice", out: Path, marked: "Split | None" = None) -> None:

@@ -18,7 +18,7 @@ PART_COLOURS: Final = {
     "restarts": "#B0245A",
     "repeated_work": "#A0785A",
 }
-"""The colour of each part of a job's time, by the keys of `backupsync.waiting.time_shares.PARTS`."""
+"""The colour of each part of a job's time, by the keys of `backupsync.analysis.waiting.time_shares.PARTS`."""
 CAUSE_COLOURS: Final = {
     "compute": "#E5383B",
     "contention": "#F29A76",
@@ -30,4 +30,4 @@ CAUSE_COLOURS: Final = {
     "extra": "#1FBDB8",
     "unknown": "#8E8E8E",
 }
-"""The colour of each cause of waiting, by the keys of `backupsync.waiting.causes.CAUSES`."""
+"""The colour of each cause of waiting, by the keys of `backupsync.analysis.waiting.causes.CAUSES`."""

@@ -11,8 +11,8 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
-from backupsync.formatting import percent
 from backupsync.report import EvaluationPoint, LoggedPoint, Report, WorkerReport
+from backupsync.runtime.formatting import percent
 from backupsync.runtime.logs import printable
 from backupsync_client import formatting
 from backupsync_client.formatting import seconds

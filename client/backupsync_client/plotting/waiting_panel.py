@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from matplotlib.axes import Axes
 from matplotlib.ticker import PercentFormatter
 
-from backupsync.waiting.time_shares import PARTS
+from backupsync.analysis.waiting.time_shares import PARTS
 from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS
 from backupsync_client.plotting.report_panels import PlottedRun
 

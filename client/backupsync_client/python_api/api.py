@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import WORKER_VARIABLE
+from backupsync.protocol.launch_config import WORKER_VARIABLE
 from backupsync.report import Report
 from backupsync.runtime.inherited_attributes import VARIABLE
 from backupsync.runtime.operating_system import require_linux

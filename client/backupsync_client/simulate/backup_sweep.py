@@ -8,7 +8,7 @@ cheap; with a large n the number of gradients matters most.
 import numpy as np
 from msgspec import Struct
 
-from backupsync.gradient_noise import adascale_gain
+from backupsync.analysis.gradient_noise import adascale_gain
 from backupsync_client.simulate.comparison import Setting
 from backupsync_client.simulate.job_model import (
     JobRow,

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 
 from msgspec import structs
 
-from backupsync.waiting.losses import LossMeter
-from backupsync.waiting.occupied_backups import Arrivals
-from backupsync.waiting.slow_workers import SlowWorkers
-from backupsync.waiting.steps import Step, Steps
+from backupsync.analysis.waiting.losses import LossMeter
+from backupsync.analysis.waiting.occupied_backups import Arrivals
+from backupsync.analysis.waiting.slow_workers import SlowWorkers
+from backupsync.analysis.waiting.steps import Step, Steps
 from backupsync_client.simulate.job_model import Block
 
 

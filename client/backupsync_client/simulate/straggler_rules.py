@@ -12,8 +12,8 @@ import numpy as np
 from msgspec import structs
 from typing_extensions import override
 
+from backupsync.planner.stragglers import JobView, MemberView, Samples, StragglerHistory, WorkerSample, assess
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
-from backupsync.stragglers import JobView, MemberView, Samples, StragglerHistory, WorkerSample, assess
 from backupsync_client.simulate.job_model import NO_PROCESS, Block, JobShape, Window
 from backupsync_client.simulate.loss_metrics import LossMetrics
 from backupsync_client.simulate.scoring import STRAGGLER_FACTOR

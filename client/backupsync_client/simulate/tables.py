@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
 
-from backupsync.formatting import format_count
-from backupsync.markdown import markdown_table
+from backupsync.runtime.formatting import format_count
+from backupsync.runtime.markdown import markdown_table
 from backupsync.spec import RunPolicy
 from backupsync_client.simulate.backup_sweep import Sweep
 from backupsync_client.simulate.cluster.scenarios import ScenarioResult

@@ -16,8 +16,8 @@ import aiohttp
 import msgspec
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus, Desired
-from backupsync.kube.names import HTTP_PORT
+from backupsync.planner.kube.names import HTTP_PORT
+from backupsync.protocol.control_api import AggregatorStatus, Desired
 from backupsync_operator.k8s.kinds import Key
 
 POLL_SECONDS: Final = 1.0

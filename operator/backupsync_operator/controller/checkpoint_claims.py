@@ -9,8 +9,8 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import aggregator_storage, requested_size, size_of
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import aggregator_storage, requested_size, size_of
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import KIND
 from backupsync.spec.quantities import parse_quantity

@@ -9,10 +9,10 @@ from collections.abc import Container, Iterable
 from typing import Final
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.lifecycle.roles.sharding.default_shards import has_default_shards
-from backupsync.lifecycle.state.plan_builder import may_redistribute
-from backupsync.lifecycle.types import JobStatus, Rejection, ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.roles.sharding.default_shards import has_default_shards
+from backupsync.planner.lifecycle.state.plan_builder import may_redistribute
+from backupsync.planner.lifecycle.types import JobStatus, Rejection, ReplicaId
 from backupsync.spec.job import KIND
 from backupsync_operator import render
 from backupsync_operator.controller import checkpoint_claims

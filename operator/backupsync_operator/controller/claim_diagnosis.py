@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.lifecycle.roles.pending_pods import SETTLING_SECONDS
-from backupsync.lifecycle.types import Replica
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.roles.pending_pods import SETTLING_SECONDS
+from backupsync.planner.lifecycle.types import Replica
 from backupsync.spec.pods import value_at
 from backupsync_operator.k8s.api import Object
 from backupsync_operator.k8s.claim_observer import ABOUT_BINDING, PendingClaim

@@ -1,7 +1,13 @@
 """Finds out which of the user's volumes `fsGroup` would change, and which pods cannot do without it."""
 
-from backupsync.kube import names
-from backupsync.kube.shared_claims import Conflict, UserVolume, applies_fs_group, conflicts, volumes_at_risk
+from backupsync.planner.kube import names
+from backupsync.planner.kube.shared_claims import (
+    Conflict,
+    UserVolume,
+    applies_fs_group,
+    conflicts,
+    volumes_at_risk,
+)
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.pods import value_at
 from backupsync_operator.k8s.api import Api, Invalid, Object

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import requested_size, size_of
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import requested_size, size_of
 from backupsync_operator import render
 from backupsync_operator.clock import loop_time
 from backupsync_operator.controller.checkpoint_claims import needs_expansion, required_claim

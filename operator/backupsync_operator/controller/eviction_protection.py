@@ -2,7 +2,7 @@
 
 import logging
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync_operator.k8s.api import Api, Invalid, NotFound
 from backupsync_operator.k8s.informer_cache import InformerCache
 from backupsync_operator.k8s.kinds import PODS

@@ -7,9 +7,9 @@ from collections.abc import Coroutine
 from typing import Final
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.lifecycle.roles.pending_pods import TRANSIENT_REASONS, aggregator_over_quota
-from backupsync.lifecycle.types import (
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.roles.pending_pods import TRANSIENT_REASONS, aggregator_over_quota
+from backupsync.planner.lifecycle.types import (
     Action,
     Delete,
     EmitEvent,

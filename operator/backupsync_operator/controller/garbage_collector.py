@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.spec.retired import job_of_retired_pod
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.workqueue import MAX_DOUBLINGS, WorkQueue

@@ -18,7 +18,7 @@ from typing import Any, Final
 import aiohttp
 import kopf
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync_operator.controller.garbage_collector import SELECTOR
 from backupsync_operator.controller.workqueue import WorkQueue, cancel_all
 from backupsync_operator.k8s.informer_cache import InformerCache

@@ -5,10 +5,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube.cluster_backend import storage_problems
-from backupsync.kube.names import HTTP_PORT, SHARD_CONTROL_PORT, WIRE_PORT
-from backupsync.kube.template_validation import container_of, template_problems
-from backupsync.lifecycle.types import JobStatus
+from backupsync.planner.kube.cluster_backend import storage_problems
+from backupsync.planner.kube.names import HTTP_PORT, SHARD_CONTROL_PORT, WIRE_PORT
+from backupsync.planner.kube.template_validation import container_of, template_problems
+from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.spec import BackupSyncJob, Transport
 from backupsync.spec.defaults import NO_DEFAULTS, Defaults, with_defaults
 from backupsync.spec.manifest import ManifestError, check_manifest

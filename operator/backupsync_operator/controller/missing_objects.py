@@ -12,7 +12,7 @@ from typing import Final
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.lifecycle.types import Replica, Role
+from backupsync.planner.lifecycle.types import Replica, Role
 from backupsync.spec.pods import value_at
 from backupsync_operator.k8s.informer_cache import Object
 

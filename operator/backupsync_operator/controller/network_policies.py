@@ -6,8 +6,8 @@ Policies are read from the API server and not watched, so that an operator witho
 from typing import Final
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.kube.template_validation import pod_spec_of
+from backupsync.planner.kube import names
+from backupsync.planner.kube.template_validation import pod_spec_of
 from backupsync.spec.pods import list_at
 from backupsync_operator.clock import loop_time
 from backupsync_operator.k8s.api import Api, Invalid, Object

@@ -10,14 +10,14 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus
-from backupsync.kube import names, pod_status
-from backupsync.kube.checkpoint_storage import CheckpointLocation, gathers_files, training_uid
-from backupsync.launch_config import control_token
-from backupsync.lifecycle.roles.aggregator import overdue_seconds
-from backupsync.lifecycle.types import JobStatus, Observed, ReplicaId
+from backupsync.planner.kube import names, pod_status
+from backupsync.planner.kube.checkpoint_storage import CheckpointLocation, gathers_files, training_uid
+from backupsync.planner.lifecycle.roles.aggregator import overdue_seconds
+from backupsync.planner.lifecycle.types import JobStatus, Observed, ReplicaId
+from backupsync.planner.stragglers import Samples
+from backupsync.protocol.control_api import AggregatorStatus
+from backupsync.protocol.launch_config import control_token
 from backupsync.spec import BackupSyncJob
-from backupsync.stragglers import Samples
 from backupsync_operator.controller import claim_diagnosis, missing_objects
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers, PollTarget
 from backupsync_operator.controller.checkpoint_claims import deletion_message, has_shared_storage

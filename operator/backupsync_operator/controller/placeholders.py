@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Final
 
 from backupsync import reasons
-from backupsync.kube import names, pod_status
-from backupsync.lifecycle.types import JobStatus, Placeholder
+from backupsync.planner.kube import names, pod_status
+from backupsync.planner.lifecycle.types import JobStatus, Placeholder
 from backupsync_operator.controller.child_objects import ChildObjects, rejection
 from backupsync_operator.k8s.api import ApiError, Invalid, Object
 from backupsync_operator.k8s.informer_cache import InformerCache

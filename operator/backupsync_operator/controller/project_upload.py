@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from backupsync import reasons
-from backupsync.kube import names, pod_status
-from backupsync.lifecycle.roles.pending_pods import TRANSIENT_REASONS
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.kube import names, pod_status
+from backupsync.planner.lifecycle.roles.pending_pods import TRANSIENT_REASONS
+from backupsync.planner.lifecycle.types import ReplicaId
 from backupsync_operator import render
 from backupsync_operator.controller import checkpoint_claims, claim_diagnosis
 from backupsync_operator.controller.child_objects import ChildObjects, rejection

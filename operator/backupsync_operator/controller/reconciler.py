@@ -4,7 +4,8 @@ A reconcile has four steps, which `Reconciler._reconcile` lists:
 
 1. Observe. Read the job, its pods and their nodes from the informer cache, and take the latest responses of
    its aggregator and of Prometheus. An invalid job, or one whose project is not uploaded yet, stops here.
-2. Plan. The pure function `backupsync.lifecycle.plan` returns the job's next state and a list of actions.
+2. Plan. The pure function `backupsync.planner.lifecycle.plan` returns the job's next state and a list of
+   actions.
 3. Store. Write that state into the job's `status`. This comes before any action, so an operator that is
    killed at any moment leaves no pod that its successor does not know.
 4. Execute. Create and delete pods, send the aggregator its desired state, and emit events.
@@ -25,15 +26,15 @@ from msgspec import ValidationError, structs
 
 import backupsync
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus
-from backupsync.kube import pod_status
-from backupsync.kube.checkpoint_storage import run_uid
-from backupsync.kube.shared_claims import describe_conflict
-from backupsync.kube.template_validation import template_warnings
-from backupsync.lifecycle import is_idle, plan
-from backupsync.lifecycle.plan import MANAGER
-from backupsync.lifecycle.roles.sharding.default_shards import without_given_up_shards
-from backupsync.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, Start
+from backupsync.planner.kube import pod_status
+from backupsync.planner.kube.checkpoint_storage import run_uid
+from backupsync.planner.kube.shared_claims import describe_conflict
+from backupsync.planner.kube.template_validation import template_warnings
+from backupsync.planner.lifecycle import is_idle, plan
+from backupsync.planner.lifecycle.plan import MANAGER
+from backupsync.planner.lifecycle.roles.sharding.default_shards import without_given_up_shards
+from backupsync.planner.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, Start
+from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.retired import is_retired

@@ -7,8 +7,8 @@ and also protects the files of a script, which has no such fence.
 from collections.abc import Iterable
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import resume_uid
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import resume_uid
 from backupsync_operator.k8s.api import Api, Invalid
 from backupsync_operator.k8s.informer_cache import InformerCache, Object, owned_by
 from backupsync_operator.k8s.kinds import CLAIMS, JOBS, PODS, Key

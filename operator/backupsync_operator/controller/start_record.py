@@ -5,12 +5,12 @@ from dataclasses import replace
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube import names
-from backupsync.kube.cluster_backend import cluster_backend
-from backupsync.kube.template_validation import container_of
-from backupsync.launch_config import AggregatorLaunch, from_environment
-from backupsync.lifecycle.roles.sharding.default_shards import has_given_up_shards
-from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.planner.kube import names
+from backupsync.planner.kube.cluster_backend import cluster_backend
+from backupsync.planner.kube.template_validation import container_of
+from backupsync.planner.lifecycle.roles.sharding.default_shards import has_given_up_shards
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.protocol.launch_config import AggregatorLaunch, from_environment
 from backupsync.spec import BackupSyncJob, defaults, features
 from backupsync.spec.pods import list_at
 from backupsync_operator.controller.job_spec import pinned_images

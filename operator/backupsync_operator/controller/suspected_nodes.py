@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.kube.job_status import time_of
-from backupsync.kube.suspicions import StoredSuspicion
-from backupsync.stragglers.remediation_history import MAX_NODES
+from backupsync.planner.kube import names
+from backupsync.planner.kube.job_status import time_of
+from backupsync.planner.kube.suspicions import StoredSuspicion
+from backupsync.planner.stragglers.remediation_history import MAX_NODES
 from backupsync_operator.k8s.api import Api, ApiError, Invalid, NotFound
 from backupsync_operator.k8s.informer_cache import InformerCache, Object
 from backupsync_operator.k8s.kinds import NODES

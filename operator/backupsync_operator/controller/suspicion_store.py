@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import structs
 
-from backupsync.kube.suspicions import (
+from backupsync.planner.kube.suspicions import (
     MAX_EVIDENCE_CHARACTERS,
     MAX_SUSPICIONS,
     SUSPICIONS_ANNOTATION,
@@ -24,8 +24,8 @@ from backupsync.kube.suspicions import (
     read_cleared,
     read_suspicions,
 )
-from backupsync.lifecycle.types import JobStatus
-from backupsync.stragglers import NodeSuspicion
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.stragglers import NodeSuspicion
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.k8s.leader_election import LeaderElector
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from backupsync.kube import pod_status
+from backupsync.planner.kube import pod_status
 from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import Api, ApiError, Object
 from backupsync_operator.k8s.kinds import CLAIMS

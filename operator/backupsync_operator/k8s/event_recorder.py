@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple
 
 from backupsync import reasons
-from backupsync.control_api import Refusal
-from backupsync.lifecycle.state.descriptions import truncate_middle
+from backupsync.planner.lifecycle.state.descriptions import truncate_middle
+from backupsync.protocol.control_api import Refusal
 from backupsync_operator.k8s.api import AlreadyExists, Api, ApiError, NotFound, Object, Transient
 from backupsync_operator.k8s.kinds import EVENTS, JOBS, Key
 

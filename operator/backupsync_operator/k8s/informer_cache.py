@@ -6,7 +6,7 @@ A change to other fields, including the operator's own status writes, does not t
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync.spec.aggregation import MAX_WORKERS
 from backupsync.spec.job import KIND
 from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, PODS, WORKLOADS, Key, Kind

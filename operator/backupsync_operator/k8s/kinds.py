@@ -2,7 +2,7 @@
 
 from typing import Final, NamedTuple
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 
 
 class Key(NamedTuple):

@@ -7,9 +7,9 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import structs
 
-from backupsync.kube.pod_status import condition
-from backupsync.lifecycle.types import Replica
-from backupsync.stragglers.remediation_history import MAX_NODES
+from backupsync.planner.kube.pod_status import condition
+from backupsync.planner.lifecycle.types import Replica
+from backupsync.planner.stragglers.remediation_history import MAX_NODES
 
 LATE_SECONDS: Final = 60.0
 """How long past its grace period a pod may stay terminating before its node counts as lost."""

@@ -10,11 +10,11 @@ from typing import Any, Final
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus
-from backupsync.kube import pod_status
-from backupsync.kube.names import replica_named
-from backupsync.lifecycle.types import NODE_RESTARTED, Replica
-from backupsync.memory_needs import ContainerMemory
+from backupsync.analysis.memory_needs import ContainerMemory
+from backupsync.planner.kube import pod_status
+from backupsync.planner.kube.names import replica_named
+from backupsync.planner.lifecycle.types import NODE_RESTARTED, Replica
+from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.runtime.clean_stop import process_exit_code
 from backupsync.runtime.exit_codes import Exit, ExitKind, kind_of
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, decode_final_status

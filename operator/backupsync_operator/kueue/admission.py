@@ -7,9 +7,9 @@ which it does once all pods have ended.
 from collections.abc import Mapping
 from typing import Any, Final, Literal, NamedTuple
 
-from backupsync.control_api import Desired
-from backupsync.kube import pod_status
-from backupsync.kube.job_status import time_of
+from backupsync.planner.kube import pod_status
+from backupsync.planner.kube.job_status import time_of
+from backupsync.protocol.control_api import Desired
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.kueue.workload import KEPT_ANNOTATION
 

@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from backupsync.lifecycle.state.plan_builder import may_redistribute
-from backupsync.lifecycle.types import Replica, Role
+from backupsync.planner.lifecycle.state.plan_builder import may_redistribute
+from backupsync.planner.lifecycle.types import Replica, Role
 from backupsync.spec.aggregation import BelowQuorum
 from backupsync_operator.k8s.nodes import seconds_of
 from backupsync_operator.kueue.admission import admitted_workers, condition

@@ -5,8 +5,8 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from backupsync.kube.names import QUEUE_LABEL
-from backupsync.lifecycle.types import ReplicaId, Role
+from backupsync.planner.kube.names import QUEUE_LABEL
+from backupsync.planner.lifecycle.types import ReplicaId, Role
 from backupsync_operator import render
 from backupsync_operator.k8s.kinds import POD_PRIORITIES, WORKLOADS
 from backupsync_operator.render import JobContext

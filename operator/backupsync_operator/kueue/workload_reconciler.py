@@ -14,9 +14,9 @@ from weakref import WeakSet
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.kube.names import QUEUE_LABEL
-from backupsync.lifecycle.types import JobStatus, Plan, Rejection, Start
+from backupsync.planner.kube import names
+from backupsync.planner.kube.names import QUEUE_LABEL
+from backupsync.planner.lifecycle.types import JobStatus, Plan, Rejection, Start
 from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import (
     AlreadyExists,

@@ -13,10 +13,10 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from backupsync import reasons
-from backupsync.kube.names import pod_name
-from backupsync.lifecycle.types import ReplicaId
-from backupsync.stragglers import Samples, Series, samples_of, unusable_samples
-from backupsync.stragglers.samples import HEARTBEAT, METRICS, OWN_LABELS
+from backupsync.planner.kube.names import pod_name
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.stragglers import Samples, Series, samples_of, unusable_samples
+from backupsync.planner.stragglers.samples import HEARTBEAT, METRICS, OWN_LABELS
 
 QUERIED_METRICS: Final = (HEARTBEAT, *METRICS)
 LOOK_BACK: Final = 2

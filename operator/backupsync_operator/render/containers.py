@@ -8,12 +8,13 @@ import msgspec
 from msgspec import UNSET, UnsetType, structs
 
 from backupsync.checkpoints.layout import trace_file
-from backupsync.control_api import Desired, DesiredMember, DesiredShard
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import warm_start_of
-from backupsync.kube.security_context import container_security
-from backupsync.kube.template_validation import pod_spec_of
-from backupsync.launch_config import (
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import warm_start_of
+from backupsync.planner.kube.security_context import container_security
+from backupsync.planner.kube.template_validation import pod_spec_of
+from backupsync.planner.lifecycle.types import ReplicaId, Role
+from backupsync.protocol.control_api import Desired, DesiredMember, DesiredShard
+from backupsync.protocol.launch_config import (
     HASH_SEED,
     HASH_SEED_VARIABLE,
     NODE_VARIABLE,
@@ -23,7 +24,6 @@ from backupsync.launch_config import (
     WorkerLaunch,
     to_environment,
 )
-from backupsync.lifecycle.types import ReplicaId, Role
 from backupsync.runtime import clean_stop, termination_message
 from backupsync.spec.pods import GPU_RESOURCES, value_at
 from backupsync.spec.quantities import parse_quantity

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import (
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import (
     CheckpointLocation,
     WarmStart,
     aggregator_location,
@@ -16,10 +16,10 @@ from backupsync.kube.checkpoint_storage import (
     warm_start_of,
     writes_checkpoints,
 )
-from backupsync.kube.shared_claims import UserVolume
-from backupsync.kube.template_validation import fields_of
-from backupsync.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
-from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.planner.kube.shared_claims import UserVolume
+from backupsync.planner.kube.template_validation import fields_of
+from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import API_VERSION, DEFAULT_LABEL_PREFIX, KIND
 from backupsync_operator.k8s.nodes import Taints

@@ -2,9 +2,9 @@
 
 import math
 
-from backupsync.kube.template_validation import pod_spec_of
-from backupsync.launch_config import PodGracePeriods
-from backupsync.lifecycle.types import Role
+from backupsync.planner.kube.template_validation import pod_spec_of
+from backupsync.planner.lifecycle.types import Role
+from backupsync.protocol.launch_config import PodGracePeriods
 from backupsync_operator.render.context import JobContext
 
 _GRACE_SECONDS = {"worker": 30, "aggregator": 60, "shard": 60}

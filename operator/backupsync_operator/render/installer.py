@@ -3,7 +3,7 @@
 import json
 from typing import Any, Final
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync_operator.render.context import JobContext
 
 CONTAINER: Final = "backupsync-installer"

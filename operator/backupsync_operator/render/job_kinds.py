@@ -4,12 +4,12 @@ from typing import Any, ClassVar
 
 from msgspec import UNSET, structs
 
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import CheckpointLocation, can_share, gathers_files
-from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.roles.ddp.saving import saves_on_sigterm
-from backupsync.lifecycle.roles.ddp.supervisors import with_supervision
-from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import CheckpointLocation, can_share, gathers_files
+from backupsync.planner.lifecycle.roles.ddp.saving import saves_on_sigterm
+from backupsync.planner.lifecycle.roles.ddp.supervisors import with_supervision
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec import BackupSyncJob
 

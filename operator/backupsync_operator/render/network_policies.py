@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Any
 
-from backupsync.kube import names
-from backupsync.kube.template_validation import pod_spec_of
-from backupsync.launch_config import RENDEZVOUS_PORTS
+from backupsync.planner.kube import names
+from backupsync.planner.kube.template_validation import pod_spec_of
+from backupsync.protocol.launch_config import RENDEZVOUS_PORTS
 from backupsync.spec.pods import list_at
 from backupsync_operator.render.context import JobContext
 

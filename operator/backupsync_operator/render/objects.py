@@ -3,8 +3,8 @@
 import base64
 from typing import Any
 
-from backupsync.kube import names
-from backupsync.lifecycle.types import Role
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import Role
 from backupsync_operator.render.context import JobContext, unknown_metadata
 
 

@@ -8,9 +8,9 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from backupsync.kube import names
-from backupsync.kube.security_context import container_security
-from backupsync.lifecycle.types import Relocation, ReplicaId, Role
+from backupsync.planner.kube import names
+from backupsync.planner.kube.security_context import container_security
+from backupsync.planner.lifecycle.types import Relocation, ReplicaId, Role
 from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.pods import leave_nodes, pod
 from backupsync_operator.render.scheduling import avoid_pods

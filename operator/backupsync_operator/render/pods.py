@@ -9,13 +9,13 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from backupsync.kube import names
-from backupsync.kube.security_context import pod_security, without_fs_group
-from backupsync.kube.shared_claims import attach_read_only, omits_fs_group
-from backupsync.kube.template_validation import container_of, pod_spec_of, template_of, user_of
-from backupsync.lifecycle.roles.sharding.default_shards import requests_estimated_memory
-from backupsync.lifecycle.types import JobStatus, ReplicaId, Role
-from backupsync.memory_needs import MEBIBYTE
+from backupsync.analysis.memory_needs import MEBIBYTE
+from backupsync.planner.kube import names
+from backupsync.planner.kube.security_context import pod_security, without_fs_group
+from backupsync.planner.kube.shared_claims import attach_read_only, omits_fs_group
+from backupsync.planner.kube.template_validation import container_of, pod_spec_of, template_of, user_of
+from backupsync.planner.lifecycle.roles.sharding.default_shards import requests_estimated_memory
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Role
 from backupsync.spec.quantities import parse_quantity
 from backupsync_operator.k8s.nodes import tolerated_nodes
 from backupsync_operator.render import project, shard_placement, shards, worker_code

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from backupsync.kube import names
-from backupsync.kube.template_validation import container_of, pod_spec_of, template_of
-from backupsync.lifecycle.types import ReplicaId, Role, ShardIntent
+from backupsync.planner.kube import names
+from backupsync.planner.kube.template_validation import container_of, pod_spec_of, template_of
+from backupsync.planner.lifecycle.types import ReplicaId, Role, ShardIntent
 from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.pod_defaults import resources_with_defaults
 from backupsync_operator.render.scheduling import HOSTNAME_LABEL, Placement, prefer, require, weaken_spread

@@ -4,7 +4,7 @@ import copy
 from collections.abc import Mapping
 from typing import Any, Final
 
-from backupsync.kube.template_validation import container_of, pod_spec_of
+from backupsync.planner.kube.template_validation import container_of, pod_spec_of
 from backupsync_operator.render.context import JobContext
 
 _EVICTION_ANNOTATIONS: Final = {

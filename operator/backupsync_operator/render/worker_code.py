@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import PurePosixPath
 from typing import Any, Final
 
-from backupsync.kube import names
-from backupsync.kube.template_validation import container_of, pod_spec_of
-from backupsync.lifecycle.types import Role
+from backupsync.planner.kube import names
+from backupsync.planner.kube.template_validation import container_of, pod_spec_of
+from backupsync.planner.lifecycle.types import Role
 from backupsync.spec.pods import value_at
 from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.installer import resources_without_devices

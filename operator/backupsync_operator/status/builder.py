@@ -8,9 +8,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Self
 
 from backupsync import reasons
-from backupsync.formatting import join_clauses, name_workers
-from backupsync.kube import names
-from backupsync.kube.job_status import (
+from backupsync.planner.kube import names
+from backupsync.planner.kube.job_status import (
     ConditionJson,
     JobObservation,
     condition_json,
@@ -18,14 +17,15 @@ from backupsync.kube.job_status import (
     time_of,
     with_stalled,
 )
-from backupsync.kube.template_validation import TEMPLATE_REASONS, template_warnings
-from backupsync.lifecycle.state.descriptions import truncate_middle
-from backupsync.lifecycle.state.straggler_status import straggler_ranks
-from backupsync.lifecycle.types import JobCondition, JobStatus, Replica
+from backupsync.planner.kube.template_validation import TEMPLATE_REASONS, template_warnings
+from backupsync.planner.lifecycle.state.descriptions import truncate_middle
+from backupsync.planner.lifecycle.state.straggler_status import straggler_ranks
+from backupsync.planner.lifecycle.types import JobCondition, JobStatus, Replica
+from backupsync.planner.stragglers import WorkerHealth
 from backupsync.reasons import Remark
+from backupsync.runtime.formatting import join_clauses, name_workers
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Defaults
-from backupsync.stragglers import WorkerHealth
 from backupsync_operator.render import Images
 from backupsync_operator.status.planner_state import dump_state, load_state
 

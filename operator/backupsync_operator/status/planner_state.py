@@ -11,11 +11,11 @@ import msgspec
 from msgspec import NODEFAULT, Struct, structs
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.kube.job_status import finite
-from backupsync.lifecycle import strip_metrics
-from backupsync.lifecycle.types import JobKey, JobStatus
-from backupsync.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
+from backupsync.planner.kube import names
+from backupsync.planner.kube.job_status import finite
+from backupsync.planner.lifecycle import strip_metrics
+from backupsync.planner.lifecycle.types import JobKey, JobStatus
+from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 
 _SAME_NODES: Final = "avoids_same_nodes"
 """Replaces a worker's list of nodes to avoid if it equals the previous worker's, as it mostly does."""

@@ -12,10 +12,10 @@ from typing import Final
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus
-from backupsync.kube.shared_claims import UserVolume
-from backupsync.lifecycle import must_persist
-from backupsync.lifecycle.types import JobStatus, Placeholder, Rejection
+from backupsync.planner.kube.shared_claims import UserVolume
+from backupsync.planner.lifecycle import must_persist
+from backupsync.planner.lifecycle.types import JobStatus, Placeholder, Rejection
+from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Defaults
 from backupsync_operator.k8s.api import Api, ApiError, Conflict, NotFound

@@ -11,14 +11,14 @@ from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
 from backupsync import reasons
-from backupsync.kube.job_status import job_time, live_shards
-from backupsync.lifecycle.state.straggler_status import applied_rule, straggler_ranks
-from backupsync.lifecycle.types import JobCondition, JobStatus, Observed, Plan, Role
+from backupsync.analysis.waiting.time_shares import PARTS
+from backupsync.analysis.waiting.totals import TimeBreakdown
+from backupsync.planner.kube.job_status import job_time, live_shards
+from backupsync.planner.lifecycle.state.straggler_status import applied_rule, straggler_ranks
+from backupsync.planner.lifecycle.types import JobCondition, JobStatus, Observed, Plan, Role
+from backupsync.planner.stragglers import remaining_budget
+from backupsync.protocol.status_fields import AppliedRule, JobTime
 from backupsync.spec import BackupSyncJob
-from backupsync.status_fields import AppliedRule, JobTime
-from backupsync.stragglers import remaining_budget
-from backupsync.waiting.time_shares import PARTS
-from backupsync.waiting.totals import TimeBreakdown
 from backupsync_operator.k8s.kinds import Key
 
 STATUSES: Final = ("True", "False", "Unknown")

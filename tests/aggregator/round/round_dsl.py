@@ -7,10 +7,10 @@ from typing import Any, TypeVar
 
 from msgspec import UNSET, UnsetType
 
-from backupsync.control_api import DesiredMember
+from backupsync.protocol.control_api import DesiredMember
+from backupsync.protocol.wire.messages import Commit, Mobility, Timing
 from backupsync.spec import JobSpec
 from backupsync.trace import Gradient, Line
-from backupsync.wire.messages import Commit, Mobility, Timing
 from backupsync_aggregator.round import MemberId, Origin, Round, events
 from backupsync_aggregator.round.effects import (
     AbortEvaluation,

@@ -2,9 +2,9 @@
 
 from collections import Counter
 
+from backupsync.protocol.wire.messages import SKIPPED_BATCH, DataShardBatch, Outcome, Reason
 from backupsync.spec import JobSpec, Mode
 from backupsync.trace import Ended, Gradient, Iteration, Membership, Noticed, Resized
-from backupsync.wire.messages import SKIPPED_BATCH, DataShardBatch, Outcome, Reason
 from backupsync_aggregator.round import MemberId, Origin
 from backupsync_aggregator.round.effects import (
     Apply,

@@ -14,8 +14,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from hypothesis_examples import examples
 from msgspec import UNSET
 
+from backupsync.protocol.wire.messages import DataShard, DataShardBatch
 from backupsync.trace import Noticed
-from backupsync.wire.messages import DataShard, DataShardBatch
 from backupsync_aggregator.round import MemberId, Origin, events
 
 from .round_dsl import Job

@@ -5,8 +5,8 @@ from itertools import chain
 import pytest
 from message_facts import mentions
 
+from backupsync.protocol.wire.messages import SKIPPED_BATCH
 from backupsync.trace import LeftOut
-from backupsync.wire.messages import SKIPPED_BATCH
 from backupsync_aggregator.round import Round, events
 from backupsync_aggregator.round.data.left_out import MAX_IN_A_ROW
 

@@ -6,10 +6,10 @@ from itertools import count
 import torch
 from simulations.simulated_sharded_job import Program, ShardedJob, Tensors, job_with
 
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.frames import decode
-from backupsync.wire.messages import Outcome
-from backupsync.wire.shard_messages import WORKER_TO_SHARD, GradientChunk
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.frames import decode
+from backupsync.protocol.wire.messages import Outcome
+from backupsync.protocol.wire.shard_messages import WORKER_TO_SHARD, GradientChunk
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 from backupsync_aggregator.checkpoints.model_files import state_dict
 from backupsync_aggregator.round.effects import Apply, SendOutcome

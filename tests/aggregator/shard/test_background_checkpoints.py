@@ -13,12 +13,12 @@ from simulations.simulated_network import writer_of
 from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob, Tensors
 
 from backupsync import reasons
+from backupsync.analysis.memory_needs import MEBIBYTE
+from backupsync.analysis.run_warnings import RunCounters
+from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
 from backupsync.checkpoints.layout import BEST, DOCUMENT, SCRATCH, SUMS
-from backupsync.control_api import DesiredShard
-from backupsync.memory_needs import MEBIBYTE
-from backupsync.run_warnings import RunCounters
-from backupsync.waiting.totals import Finding, TimeBreakdown
-from backupsync.wire import shard_messages as shard
+from backupsync.protocol.control_api import DesiredShard
+from backupsync.protocol.wire import shard_messages as shard
 from backupsync_aggregator.checkpoints import directory, model_files, saver
 from backupsync_aggregator.checkpoints.directory import read_checkpoint
 from backupsync_aggregator.checkpoints.grace_period import CheckpointTime

@@ -13,8 +13,8 @@ from safetensors.torch import load_file
 from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
 
 from backupsync.checkpoints.layout import BEST, EVALUATING, MODEL
-from backupsync.control_api import DesiredShard
 from backupsync.errors import CheckpointError
+from backupsync.protocol.control_api import DesiredShard
 from backupsync.trace import Ended, Evaluation, Noticed
 from backupsync_aggregator.checkpoints.model_files import BestModel
 

@@ -5,9 +5,9 @@ import torch
 from safetensors.torch import load_file
 from simulations.simulated_sharded_job import Program, ShardedJob, Tensors
 
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import WireSpec
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
 
 ITERATIONS = 8
 

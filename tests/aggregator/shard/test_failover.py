@@ -10,11 +10,11 @@ from message_facts import mentions
 from safetensors.torch import load_file
 from simulations.simulated_sharded_job import AGGREGATOR, ShardedJob, job_with
 
-from backupsync.lifecycle.job.completion import DRAIN_SECONDS
-from backupsync.mirrors import choose_mirrors
+from backupsync.analysis.mirrors import choose_mirrors
+from backupsync.planner.lifecycle.job.completion import DRAIN_SECONDS
+from backupsync.protocol.wire import shard_messages as shard
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Gradient
-from backupsync.wire import shard_messages as shard
 from backupsync_aggregator import event_loop
 
 from .checked_training import CheckedTraining, same

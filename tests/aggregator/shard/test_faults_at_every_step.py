@@ -5,11 +5,11 @@ from message_facts import mentions
 from safetensors.torch import load_file
 from simulations.simulated_sharded_job import AGGREGATOR, TIMEOUT, ShardedJob
 
-from backupsync.control_api import SHARD_LOST, DesiredMember, DesiredShard
+from backupsync.protocol.control_api import SHARD_LOST, DesiredMember, DesiredShard
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import decode
 from backupsync.runtime.exit_codes import Exit
 from backupsync.trace import Evaluation, Iteration
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import decode
 from backupsync_worker.connection.shards import ShardsUnreachable
 
 from .checked_training import CheckedTraining, same

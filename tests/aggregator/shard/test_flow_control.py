@@ -2,8 +2,8 @@
 
 import math
 
-from backupsync.wire.messages import Hello, Initial
-from backupsync.wire.shard_messages import Report
+from backupsync.protocol.wire.messages import Hello, Initial
+from backupsync.protocol.wire.shard_messages import Report
 from backupsync_aggregator.shard.part import ReportBatching
 from backupsync_aggregator.store.sharded import ShardedStore
 from backupsync_worker.connection import shards

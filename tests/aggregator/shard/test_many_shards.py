@@ -8,10 +8,10 @@ from simulations import simulated_network, simulated_sharded_job
 from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
 from torch import nn
 
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.protocol.launch_config import AggregatorLaunch
+from backupsync.protocol.wire.partition import FEWEST_SHARDS_FOR_GROUPS
+from backupsync.protocol.wire.shard_messages import GradientChunk
 from backupsync.trace import Ended, Resumed
-from backupsync.wire.partition import FEWEST_SHARDS_FOR_GROUPS
-from backupsync.wire.shard_messages import GradientChunk
 
 SHARDS = FEWEST_SHARDS_FOR_GROUPS
 ROUNDED = {"wire": {"compression": "Int8"}, "training": {"iterations": 3, "clipMeanNorm": 0.5}}

@@ -7,10 +7,10 @@ from safetensors.torch import load_file
 from simulations.simulated_sharded_job import Program, ShardedJob
 from torch import nn
 
+from backupsync.protocol.wire.frames import Rejected
+from backupsync.protocol.wire.messages import Chunk, RefusalCode
+from backupsync.protocol.wire.shard_messages import GradientChunk
 from backupsync.spec import WireSpec
-from backupsync.wire.frames import Rejected
-from backupsync.wire.messages import Chunk, RefusalCode
-from backupsync.wire.shard_messages import GradientChunk
 from backupsync_aggregator.network.gradient_chunks import decode_chunk
 from backupsync_worker.tensors.gradient_push import GradientPush
 

@@ -6,7 +6,7 @@ import pytest
 from message_facts import mentions
 from simulations.simulated_sharded_job import AGGREGATOR, TIMEOUT, ShardedJob
 
-from backupsync.control_api import DesiredShard
+from backupsync.protocol.control_api import DesiredShard
 from backupsync_aggregator.network.shard_links import last_copy_seconds
 
 from .checked_training import CheckedTraining

@@ -8,8 +8,8 @@ from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
 from torch import nn
 from torch.utils.data import IterableDataset
 
+from backupsync.protocol.wire.messages import Parameters
 from backupsync.trace import Gradient
-from backupsync.wire.messages import Parameters
 from backupsync_worker.tensors import lazy_parameters
 
 from .checked_training import same

@@ -6,12 +6,12 @@ from message_facts import mentions
 from simulations.simulated_network import Client
 from simulations.simulated_sharded_job import AGGREGATOR, KEY, ShardedJob
 
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.auth import attach_proof, worker_proof
+from backupsync.protocol.wire.frames import FROM_AGGREGATOR
+from backupsync.protocol.wire.messages import PROTOCOL, Hello, Note, RefusalCode
+from backupsync.protocol.zmq_client import Address
 from backupsync.runtime.exit_codes import Exit
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.auth import attach_proof, worker_proof
-from backupsync.wire.frames import FROM_AGGREGATOR
-from backupsync.wire.messages import PROTOCOL, Hello, Note, RefusalCode
-from backupsync.zmq_client import Address
 from backupsync_aggregator.shard import main as shard_main
 
 NONCE, WRONG_KEY = bytes(32), bytes(32)

@@ -7,8 +7,8 @@ import pytest
 import torch
 from simulations.simulated_sharded_job import job_with
 
-from backupsync.wire import shard_messages
-from backupsync.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire import shard_messages
+from backupsync.protocol.wire.chunked_array import ChunkedArray
 from backupsync_aggregator.shard import part
 from backupsync_aggregator.tensors import flat_storage
 from backupsync_aggregator.tensors.gradient_mean import GradientMean, WeightedGradient

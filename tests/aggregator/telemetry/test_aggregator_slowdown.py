@@ -5,12 +5,12 @@ import random
 import pytest
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus
-from backupsync.metrics.window_builder import WindowBuilder
-from backupsync.run_warnings import RunContext, warnings_for
+from backupsync.analysis.metrics.window_builder import WindowBuilder
+from backupsync.analysis.run_warnings import RunContext, warnings_for
+from backupsync.analysis.waiting.parameter_server import GradientWaits
+from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.runtime.cpu_usage import CpuTimes
 from backupsync.trace import Evaluation, Gradient, Iteration, Traffic
-from backupsync.waiting.parameter_server import GradientWaits
 from backupsync_aggregator.telemetry import slowdown
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder

@@ -8,8 +8,8 @@ import math
 
 import pytest
 
+from backupsync.protocol.wire.messages import Timing
 from backupsync.trace import Gradient
-from backupsync.wire.messages import Timing
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.clocks import BusyClock
 

@@ -1,6 +1,6 @@
 """The aggregator exports one series per shard, also while a shard moves or is missing."""
 
-from backupsync.control_api import PartStatus, ShardStatus
+from backupsync.protocol.control_api import PartStatus, ShardStatus
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.shard_timing import ShardTimings
 

@@ -7,9 +7,9 @@ from message_facts import mentions
 from msgspec.structs import replace
 from sample_runs.long_trace import long_trace
 
-from backupsync.metrics.window_builder import WindowBuilder
+from backupsync.analysis.metrics.window_builder import WindowBuilder
+from backupsync.analysis.run_warnings.checks import SUMMED_UP
 from backupsync.report import from_trace
-from backupsync.run_warnings.checks import SUMMED_UP
 from backupsync.trace import Summary, TraceWriter, read_trace
 from backupsync_aggregator.telemetry import trace_file
 from backupsync_aggregator.telemetry.metrics import Metrics

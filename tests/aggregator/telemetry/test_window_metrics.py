@@ -3,8 +3,8 @@
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from backupsync.metrics.window_builder import WindowBuilder
-from backupsync.metrics.window_stats import MemberWindow, Window
+from backupsync.analysis.metrics.window_builder import WindowBuilder
+from backupsync.analysis.metrics.window_stats import MemberWindow, Window
 from backupsync.trace import Ended, Gradient, Iteration, Membership
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.status import standstill_note

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from backupsync.busy_threads import ThreadLoad
+from backupsync.analysis.busy_threads import ThreadLoad
 
 from .windowed_job import A, B, C
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from backupsync.metrics.window_builder import LOOK_BACK
-from backupsync.metrics.window_stats import BoundedSample
+from backupsync.analysis.metrics.window_builder import LOOK_BACK
+from backupsync.analysis.metrics.window_stats import BoundedSample
 from backupsync.trace import Evaluation
 from backupsync_aggregator.round.events import MemberId
 

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from monitoring.reference_windows import Evaluates, Happened, flat, recompute
 
-from backupsync.metrics.window_builder import WindowBuilder
-from backupsync.metrics.window_stats import Window
+from backupsync.analysis.metrics.window_builder import WindowBuilder
+from backupsync.analysis.metrics.window_stats import Window
 from backupsync.trace import Evaluation, Gradient, Iteration, Membership
 from backupsync_aggregator.round.events import MemberId
 

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from backupsync.metrics.window_builder import WindowBuilder
-from backupsync.metrics.window_stats import Window
+from backupsync.analysis.metrics.window_builder import WindowBuilder
+from backupsync.analysis.metrics.window_stats import Window
 from backupsync.trace import Gradient, Iteration, Line, Membership
 from backupsync_aggregator.round.events import MemberId
 

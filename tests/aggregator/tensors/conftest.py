@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import ITEM_BYTES, Schema, Slot
 from backupsync.spec import JobSpec
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import ITEM_BYTES, Schema, Slot
 from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
 
 from .gradients import weighted

@@ -2,7 +2,7 @@
 
 import torch
 
-from backupsync.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.chunked_array import ChunkedArray
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 
 

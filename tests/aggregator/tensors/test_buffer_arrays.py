@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch_calls import CallCounter
 
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.tensors.buffer_mean import BufferState
 from backupsync_aggregator.tensors.flat_storage import (
     DTYPES,

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from backupsync.errors import CheckpointError
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import DOCUMENT, STATE, SUMS, CheckpointDirectory
 from backupsync_aggregator.checkpoints.model_files import write_models
 from backupsync_aggregator.tensors.model_state import ModelState

@@ -5,9 +5,13 @@ import torch
 from message_facts import mentions
 from torch import nn
 
+from backupsync.protocol.wire.frames import Rejected
+from backupsync.protocol.wire.optimizer_description import (
+    DescribedGroup,
+    DescribedOptimizer,
+    OptimizerDescription,
+)
 from backupsync.spec import BackupSyncJob, JobSpec
-from backupsync.wire.frames import Rejected
-from backupsync.wire.optimizer_description import DescribedGroup, DescribedOptimizer, OptimizerDescription
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes, optimizer_state_bytes
 from backupsync_aggregator.checkpoints.warm_start import read_source

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from backupsync.errors import CheckpointError, Fenced
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, Claims
 from backupsync_aggregator.checkpoints.model_files import write_models
 from backupsync_aggregator.tensors.model_state import ModelState

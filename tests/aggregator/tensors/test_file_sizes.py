@@ -5,11 +5,11 @@ from functools import partial
 import pytest
 from real_jobs.small_volume import bytes_on_disk
 
+from backupsync.analysis.run_warnings import RunCounters
 from backupsync.optim.optimizer import optimizer_classes
-from backupsync.run_warnings import RunCounters
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec, OptimizerSpec
 from backupsync.trace import Gradient, Iteration
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes, weights_file_bytes
 from backupsync_aggregator.checkpoints.model_files import state_dict, write_models

@@ -5,8 +5,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.tensors import flat_storage
 from backupsync_aggregator.tensors.flat_storage import MasterWeights, copy_in, spans
 

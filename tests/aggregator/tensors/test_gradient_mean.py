@@ -5,9 +5,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.tensors.buffer_mean import BufferMean
 from backupsync_aggregator.tensors.flat_storage import PIECE_ELEMENTS, Part
 from backupsync_aggregator.tensors.gradient_mean import GradientMean, WeightedGradient

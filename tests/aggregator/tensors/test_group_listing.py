@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import OptimizerSpec
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.group_listing import (
     ListedGroup,
     listed_groups,

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from message_facts import mentions
 
-from backupsync.gradient_noise import NoiseSample
+from backupsync.analysis.gradient_noise import NoiseSample
 from backupsync.spec import OptimizerSpec, ScheduleSpec, TrainingSpec
 from backupsync.trace import Pace
 from backupsync_aggregator.tensors.learning_rate import LearningRate, Rates

@@ -4,7 +4,7 @@ import pytest
 import torch
 from training_cases.one_process_job import to_schema
 
-from backupsync.wire.schema import Schema, union
+from backupsync.protocol.wire.schema import Schema, union
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 

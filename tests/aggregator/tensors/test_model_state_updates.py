@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from backupsync.errors import BackupSyncError
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import ManifestError
 from backupsync.spec.training import ELEMENTWISE
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors import flat_storage
 from backupsync_aggregator.tensors.model_state import ModelState
 

@@ -5,8 +5,8 @@ import torch
 from message_facts import mentions
 
 from backupsync.optim.optimizer import optimizer_classes
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import ManifestError, OptimizerSpec
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.optimizer_checks import optimizer_problems
 

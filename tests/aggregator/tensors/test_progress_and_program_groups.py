@@ -8,10 +8,14 @@ from message_facts import mentions
 from torch.optim import lr_scheduler
 
 from backupsync.optim.plain_values import from_plain_settings
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.optimizer_description import (
+    DescribedGroup,
+    DescribedOptimizer,
+    OptimizerDescription,
+)
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec, ManifestError
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.optimizer_description import DescribedGroup, DescribedOptimizer, OptimizerDescription
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.store.lr_schedule_position import SchedulePosition
 from backupsync_aggregator.tensors.learning_rate import LearningRate, pace_of
 from backupsync_aggregator.tensors.update_plan import plan_update

@@ -7,8 +7,12 @@ import torch
 from message_facts import mentions
 from torch.optim import lr_scheduler
 
+from backupsync.protocol.wire.optimizer_description import (
+    DescribedGroup,
+    DescribedOptimizer,
+    OptimizerDescription,
+)
 from backupsync.spec import TrainingSpec
-from backupsync.wire.optimizer_description import DescribedGroup, DescribedOptimizer, OptimizerDescription
 from backupsync_aggregator.tensors.lr_schedulers import WARMUP_SCHEDULES
 from backupsync_aggregator.tensors.schedule_checks import learning_rate_warning
 from backupsync_aggregator.tensors.shadow_schedule import Schedule

@@ -4,7 +4,7 @@ import pytest
 from message_facts import mentions
 
 from backupsync.errors import BackupSyncError
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.tensors.training_spec_checks import (
     check_training,
     training_warnings,

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn.functional import normalize
 from training_cases.one_process_job import spec_of
 
-from backupsync.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.chunked_array import ChunkedArray
 from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
 from backupsync_worker.tensors.flat_model import FlatModel
 

@@ -8,8 +8,8 @@ import pytest
 SCRIPT = """
 import sys
 from backupsync.spec import JobSpec
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.tensors.model_state import ModelState
 from tests.aggregator.tensors.gradients import weighted
 import torch

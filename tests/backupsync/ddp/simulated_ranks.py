@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from backupsync.ddp.decisions import Decider
 from backupsync.ddp.findings import Findings
+from backupsync.protocol.wire.ddp_messages import Done, Ready, Wait
 from backupsync.spec import SkipPolicy
-from backupsync.wire.ddp_messages import Done, Ready, Wait
 
 WAIT = None
 

@@ -11,8 +11,8 @@ from message_facts import mentions
 
 from backupsync import reasons
 from backupsync.ddp.decisions import WARM_UP, Decider
+from backupsync.protocol.wire.ddp_messages import Done
 from backupsync.spec import SkipPolicy
-from backupsync.wire.ddp_messages import Done
 
 from .simulated_ranks import Job, Times, scaled
 

@@ -7,7 +7,7 @@ from message_facts import mentions
 from msgspec.structs import replace
 
 from backupsync.ddp.hangs import HangDetector
-from backupsync.wire.ddp_messages import Counts, Heartbeat, Position
+from backupsync.protocol.wire.ddp_messages import Counts, Heartbeat, Position
 from backupsync_worker.ddp.measurement import flight_recorder
 from backupsync_worker.ddp.measurement.flight_recorder import interpret
 from backupsync_worker.ddp.measurement.heartbeat import Stillness, position_of

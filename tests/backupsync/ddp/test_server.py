@@ -5,11 +5,11 @@ from contextlib import suppress
 import pytest
 
 from backupsync.ddp.server import RankServer
+from backupsync.protocol.wire import ddp_messages as wire
+from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.frames import Rejected, decode, encode
+from backupsync.protocol.wire.messages import PROTOCOL, RefusalCode
 from backupsync.trace import Gradient, Iteration, Membership
-from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import worker_proof
-from backupsync.wire.frames import Rejected, decode, encode
-from backupsync.wire.messages import PROTOCOL, RefusalCode
 
 KEY = bytes(range(32))
 
@@ -110,7 +110,7 @@ def test_a_long_refusal_is_cut_to_what_a_rank_can_decode(monkeypatch):
         raise Rejected(RefusalCode.WRONG_JOB, "x" * 5000)
 
     job = Served(1)
-    monkeypatch.setattr("backupsync.wire.auth.Authenticator.challenge", refuse)
+    monkeypatch.setattr("backupsync.protocol.wire.auth.Authenticator.challenge", refuse)
     with pytest.raises(Rejected):
         job.send(1, wire.RankHello("job", 1, 1, PROTOCOL, bytes(32)))
     assert job.last_answer.detail == "x" * 4096

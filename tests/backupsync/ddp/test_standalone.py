@@ -17,12 +17,12 @@ from backupsync.ddp import standalone
 from backupsync.ddp.server import RankServer
 from backupsync.ddp.standalone_metrics import MetricsEndpoint, parse_port
 from backupsync.ddp.totals import SkipTotals
-from backupsync.status_fields import Hang
+from backupsync.protocol.status_fields import Hang
+from backupsync.protocol.wire import ddp_messages as wire
+from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.frames import decode, encode
+from backupsync.protocol.wire.messages import PROTOCOL
 from backupsync.trace import read_trace
-from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import worker_proof
-from backupsync.wire.frames import decode, encode
-from backupsync.wire.messages import PROTOCOL
 from backupsync_worker.ddp import start
 
 KEY = bytes(range(32))

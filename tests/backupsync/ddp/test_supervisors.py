@@ -3,9 +3,9 @@
 import pytest
 from msgspec import structs
 
-from backupsync.control_api import DesiredGroup, SupervisorStatus
 from backupsync.ddp.supervisors import Supervisors
-from backupsync.wire import ddp_messages as wire
+from backupsync.protocol.control_api import DesiredGroup, SupervisorStatus
+from backupsync.protocol.wire import ddp_messages as wire
 
 DESIRED = DesiredGroup(pods=(2, 1), may_start=True, grace_seconds=7)
 

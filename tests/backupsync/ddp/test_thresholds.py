@@ -10,8 +10,8 @@ from backupsync.ddp.decisions import WARM_UP, Decider
 from backupsync.ddp.history import History, RankHistory
 from backupsync.ddp.timeline import Timeline, Work
 from backupsync.ddp.totals import describe_saving
+from backupsync.protocol.wire.ddp_messages import Done, Ready
 from backupsync.spec import SkipPolicy
-from backupsync.wire.ddp_messages import Done, Ready
 
 from .simulated_ranks import Job, Times, scaled
 

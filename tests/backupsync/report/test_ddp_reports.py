@@ -10,18 +10,18 @@ from sample_runs.ddp_traces import ddp_iteration, ddp_job, ddp_trace
 from sample_runs.explanations import local_lines
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus, MemberStatus
+from backupsync.analysis.metrics.window_builder import WindowBuilder
 from backupsync.ddp.totals import SkipTotals, describe_saving
 from backupsync.errors import BackupSyncError
-from backupsync.formatting import percent
-from backupsync.lifecycle.types import JobStatus
-from backupsync.metrics.window_builder import WindowBuilder
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
+from backupsync.protocol.status_fields import Hang
 from backupsync.report import from_trace, read_report
 from backupsync.report.advisor_inputs import read_trace_stats
 from backupsync.report.comparison import Result
 from backupsync.report.trace_accumulator import Accumulator
+from backupsync.runtime.formatting import percent
 from backupsync.spec import SkipPolicy
-from backupsync.status_fields import Hang
 from backupsync.trace import Delay, Excess, Gradient, Iteration, Resized, Resumed, Waiting
 from backupsync_client.local.events import Snapshot
 from backupsync_client.local.progress.reporters import progress_line

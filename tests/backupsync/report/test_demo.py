@@ -16,9 +16,9 @@ from rich.console import Console
 
 from backupsync import reasons
 from backupsync.inject import Injector, load_profile
+from backupsync.planner.stragglers.detection import windows_needed
 from backupsync.report import from_trace
 from backupsync.spec import BackupSyncJob, load_manifest
-from backupsync.stragglers.detection import windows_needed
 from backupsync.trace import Gradient
 from backupsync_client.local.events import Event
 

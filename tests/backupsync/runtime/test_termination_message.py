@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.control_api import AggregatorStatus, MemberStatus, Refusal
+from backupsync.protocol.control_api import AggregatorStatus, MemberStatus, Refusal
 from backupsync.runtime.termination_message import (
     GUARANTEED_BYTES,
     MAX_BYTES,

@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime import working_directory
 from backupsync.runtime.working_directory import enter_working_directory, link_program
 

@@ -3,8 +3,8 @@
 import pytest
 from documents import job_document
 
-from backupsync.kube.cluster_backend import cluster_backend
-from backupsync.kube.names import CHECKPOINT_DIRECTORY, SHARD_CONTROL_PORT
+from backupsync.planner.kube.cluster_backend import cluster_backend
+from backupsync.planner.kube.names import CHECKPOINT_DIRECTORY, SHARD_CONTROL_PORT
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Backend, resolve
 

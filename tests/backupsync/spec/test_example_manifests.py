@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from backupsync.kube.checkpoint_storage import checkpoint_location
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.kube.names import program_name
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.kube.names import program_name
 from backupsync.spec import load_manifest, parse_manifest_file
 from backupsync.spec.defaults import RULES, defaults_of, is_set
 from backupsync.spec.job import NewJob

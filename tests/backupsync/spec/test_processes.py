@@ -5,9 +5,9 @@ from documents import training
 from kubernetes_fakes.pod_rendering import context_of, environment, render, resource
 from pydantic import ValidationError
 
-from backupsync.kube.template_validation import gpu_warnings
-from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.kube.template_validation import gpu_warnings
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.spec.job import JobSpec
 from backupsync.spec.pods import RoleSpec
 from backupsync_client.local.launch_config import Gpus

@@ -6,7 +6,7 @@ import pytest
 from feature_jobs import document_with
 from message_facts import mentions
 
-from backupsync.kube.checkpoint_storage import checkpoint_location, sharing_problem
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location, sharing_problem
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.manifest import ManifestError, check_manifest
 from backupsync.spec.short_forms import auto_shard_count, with_shards

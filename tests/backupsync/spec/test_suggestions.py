@@ -8,12 +8,12 @@ from feature_jobs import EIGHT_GPUS, changed, document_with, is_valid, valid_doc
 from hypothesis import example, given, settings
 from hypothesis_examples import examples
 
-from backupsync.run_warnings import RankOutcomes, RunContext, warnings_for
-from backupsync.run_warnings.counters import RunningStats
+from backupsync.analysis.run_warnings import RankOutcomes, RunContext, warnings_for
+from backupsync.analysis.run_warnings.counters import RunningStats
+from backupsync.analysis.waiting.balancing_advice import server_option
 from backupsync.spec import BackupSyncJob, suggestions
 from backupsync.spec.short_forms import auto_shard_count, with_shards
-from backupsync.waiting.balancing_advice import server_option
-from tests.backupsync.run_warnings.test_bottleneck import run
+from tests.backupsync.analysis.run_warnings.test_bottleneck import run
 
 AUTO = document_with({"worker.processes": "Auto", "worker.template": EIGHT_GPUS})
 EVERY_FIELD = {

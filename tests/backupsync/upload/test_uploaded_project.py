@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.control_api import Desired
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import WorkerLaunch, control_token
+from backupsync.protocol.control_api import Desired
+from backupsync.protocol.launch_config import WorkerLaunch, control_token
 from backupsync.runtime.working_directory import (
     OWN_DIRECTORY,
     enter_working_directory,

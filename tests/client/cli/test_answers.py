@@ -8,7 +8,7 @@ from message_facts import mentions
 from msgspec import structs
 from rich.console import Console
 
-from backupsync.status_fields import GAP_NOT_CLOSING, JobTime
+from backupsync.protocol.status_fields import GAP_NOT_CLOSING, JobTime
 from backupsync_client.cli.cluster_status import render_job
 from backupsync_client.explain import explain
 from backupsync_client.job_types import Event, Remark

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.lifecycle.types import JobStatus
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import SkipPolicy, parse_manifest
 from backupsync_client.cli.job_source import JobOptions
 from backupsync_client.cli.script_rerun import reason_to_replace

@@ -32,7 +32,7 @@ def test_startup_imports_no_heavy_package():
 def test_a_command_that_only_reads_imports_little_and_collects_no_garbage(arguments, tmp_path, monkeypatch):
     monkeypatch.setenv("BACKUPSYNC_HOME", str(tmp_path))
     unused = (
-        "backupsync.lifecycle.plan",
+        "backupsync.planner.lifecycle.plan",
         "backupsync_client.local.engine",
         "backupsync_client.cluster.client",
     )

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from message_facts import mentions
 
-from backupsync import bounded_reading
 from backupsync.errors import BackupSyncError
 from backupsync.inject import recorded_times
+from backupsync.runtime import bounded_reading
 from backupsync.spec import ManifestError, parse_manifest, yaml_limits
 from backupsync.trace import TraceError, read_trace
 from backupsync_client.cli import requirements_file

@@ -10,11 +10,11 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from backupsync import reasons
+from backupsync.analysis.waiting.causes import CAUSES
 from backupsync.checkpoints.layout import NOT_WRITTEN
-from backupsync.lifecycle.types.quota_order import NamespaceJobs, QuotaWait, describe_wait
+from backupsync.planner.lifecycle.types.quota_order import NamespaceJobs, QuotaWait, describe_wait
+from backupsync.protocol.status_fields import Workers
 from backupsync.reasons import groups
-from backupsync.status_fields import Workers
-from backupsync.waiting.causes import CAUSES
 from backupsync_client.cli.app import app
 from backupsync_client.cli.cluster_status import job_line, render_job
 from backupsync_client.cli.local_backend import LocalBackend

@@ -10,7 +10,7 @@ import typer
 from documents import manifest_text
 from message_facts import mentions
 
-from backupsync.kube.template_validation import container_of, pod_spec_of
+from backupsync.planner.kube.template_validation import container_of, pod_spec_of
 from backupsync.spec import parse_manifest
 from backupsync_client.cli.app import app
 

@@ -7,9 +7,9 @@ import pytest
 import yaml
 from documents import manifest_text
 
-from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
-from backupsync.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import parse_manifest
 from backupsync_client.cli.job_source import JobOptions
 from backupsync_client.cli.script_rerun import reason_to_replace

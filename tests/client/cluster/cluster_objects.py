@@ -2,8 +2,8 @@
 
 from documents import job_document, training
 
-from backupsync.kube import names
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import ReplicaId
 
 JOBS = "/apis/backupsync.dev/v1alpha1/namespaces/team/backupsyncjobs"
 JOB = f"{JOBS}/digits"

@@ -9,8 +9,8 @@ import pytest
 from message_facts import mentions
 from typer.testing import CliRunner
 
-from backupsync.kube.checkpoint_storage import checkpoint_location
-from backupsync.kube.names import UID_LABEL
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location
+from backupsync.planner.kube.names import UID_LABEL
 from backupsync_client.cli.app import app
 from backupsync_client.cluster import Conflict, Invalid, NotFound, checkpoint_volume
 from backupsync_client.cluster.checkpoint_volume import RUNS_SCRIPT, parse_job, read_runs, reader_pod

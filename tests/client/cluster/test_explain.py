@@ -8,8 +8,8 @@ from kubernetes_fakes.api_errors import status
 from message_facts import mentions
 from sample_runs.explanations import cluster_status_lines
 
-from backupsync.kube import names
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import ReplicaId
 from backupsync_client.cluster import Client
 from backupsync_client.cluster.events import belongs_to_job
 from backupsync_client.cluster.explain import explain_pods

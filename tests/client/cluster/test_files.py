@@ -10,7 +10,7 @@ from contextlib import nullcontext
 import pytest
 from typer.testing import CliRunner
 
-from backupsync.kube.checkpoint_storage import checkpoint_location
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location
 from backupsync_client.cli.app import app
 from backupsync_client.cluster import ClusterError, Conflict, Invalid, NotFound, files
 from backupsync_client.cluster.checkpoint_volume import RUNS_SCRIPT, parse_job, read_runs, reader_pod

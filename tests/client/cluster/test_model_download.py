@@ -14,10 +14,10 @@ from safetensors.torch import load_file, save_file
 from backupsync.checkpoints.model_metadata import RUN, RUN_KEY
 from backupsync.checkpoints.safetensors_file import extract_model, model_iteration, model_run, read_header
 from backupsync.errors import BackupSyncError, CheckpointError
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync.spec import JobSpec
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.model_files import state_dict, write_models
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient

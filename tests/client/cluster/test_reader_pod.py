@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.kube.checkpoint_storage import checkpoint_location
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location
 from backupsync_client.cluster import ClusterError
 from backupsync_client.cluster.checkpoint_volume import parse_job, reader_pod, temporary_reader
 

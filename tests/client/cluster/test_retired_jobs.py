@@ -8,8 +8,8 @@ import pytest
 from message_facts import mentions
 from typer.testing import CliRunner
 
-from backupsync.kube.checkpoint_storage import checkpoint_location
-from backupsync.kube.names import CHECKPOINT_DIRECTORY
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location
+from backupsync.planner.kube.names import CHECKPOINT_DIRECTORY
 from backupsync.spec.retired import UPGRADE_STEP
 from backupsync_client.cli.app import app
 from backupsync_client.cluster import Invalid, checkpoint_volume, download, files

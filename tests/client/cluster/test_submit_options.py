@@ -13,8 +13,12 @@ from typer.testing import CliRunner
 
 from backupsync.checkpoints.layout import ClaimOwner
 from backupsync.checkpoints.object_store import ObjectStore
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import aggregator_location, checkpoint_location, requested_size
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import (
+    aggregator_location,
+    checkpoint_location,
+    requested_size,
+)
 from backupsync.spec.defaults import defaults_of
 from backupsync_client.cli.app import app
 from backupsync_client.cluster import replacement, resume

@@ -8,7 +8,7 @@ import pytest
 from message_facts import mentions
 from typer.testing import CliRunner
 
-from backupsync.kube.suspicions import SUSPICIONS_ANNOTATION, StoredSuspicion, encode
+from backupsync.planner.kube.suspicions import SUSPICIONS_ANNOTATION, StoredSuspicion, encode
 from backupsync_client.cli.app import app
 from backupsync_client.cluster.suspected_nodes import CLEAR_TRIES
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 import torch
 
 from backupsync import Program
-from backupsync.launch_config import WorkerLaunch, from_environment
+from backupsync.protocol.launch_config import WorkerLaunch, from_environment
 
 LAUNCH = from_environment(WorkerLaunch)
 PLACES = os.environ.get("PLACES", "").split()

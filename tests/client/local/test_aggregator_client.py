@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from waiting import eventually
 
-from backupsync.control_api import AggregatorStatus, Desired
+from backupsync.protocol.control_api import AggregatorStatus, Desired
 from backupsync_client.local.aggregator_client import (
     MAX_RESPONSE_BYTES,
     AggregatorClient,

@@ -8,7 +8,7 @@ import yaml
 from message_facts import mentions
 from real_jobs.threaded_job import ThreadedJob
 
-from backupsync.lifecycle.moves import straggler_remediation
+from backupsync.planner.lifecycle.moves import straggler_remediation
 from backupsync.report.trace_history import History
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Gradient, Header

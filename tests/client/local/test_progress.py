@@ -13,16 +13,22 @@ from msgspec import structs
 from rich.console import Console, Group
 from sample_runs.explanations import local_lines
 
-from backupsync.control_api import AggregatorStatus, MemberStatus, ShardStatus
-from backupsync.lifecycle.types import AggregatorIntent, JobCondition, JobStatus, MemberIntent, RankHistory
-from backupsync.lifecycle.types.time_account import TimeAccount
-from backupsync.memory_needs import MemoryNeeds
+from backupsync.analysis.memory_needs import MemoryNeeds
+from backupsync.analysis.waiting.slow_workers import SlowWorker
+from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
+from backupsync.planner.lifecycle.types import (
+    AggregatorIntent,
+    JobCondition,
+    JobStatus,
+    MemberIntent,
+    RankHistory,
+)
+from backupsync.planner.lifecycle.types.time_account import TimeAccount
+from backupsync.planner.stragglers import RankRecord, StragglerHistory
+from backupsync.protocol.control_api import AggregatorStatus, MemberStatus, ShardStatus
 from backupsync.reasons import Remark
 from backupsync.report import RedistributionReport, read_report
 from backupsync.spec import parse_manifest
-from backupsync.stragglers import RankRecord, StragglerHistory
-from backupsync.waiting.slow_workers import SlowWorker
-from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client import display
 from backupsync_client.explain import detail_lines
 from backupsync_client.formatting import clock, seconds

@@ -6,8 +6,8 @@ from itertools import combinations
 import pytest
 from matplotlib.colors import to_rgb
 
-from backupsync.waiting.causes import CAUSES
-from backupsync.waiting.time_shares import PARTS
+from backupsync.analysis.waiting.causes import CAUSES
+from backupsync.analysis.waiting.time_shares import PARTS
 from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS
 
 COLOURS = [*PART_COLOURS.values(), *CAUSE_COLOURS.values()]

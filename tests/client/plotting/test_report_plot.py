@@ -5,6 +5,7 @@ import pytest
 from matplotlib.colors import to_hex
 from message_facts import mentions
 
+from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
 from backupsync.report import (
     Arrival,
     CurvePoint,
@@ -15,7 +16,6 @@ from backupsync.report import (
     Report,
     WorkerReport,
 )
-from backupsync.waiting.totals import Finding, TimeBreakdown
 from backupsync_client.cli.commands.plot import disambiguate_names
 from backupsync_client.plotting import PlotError, plot
 from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS

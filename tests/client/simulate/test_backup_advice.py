@@ -3,8 +3,8 @@
 import pytest
 from msgspec import structs
 
-from backupsync.backup_advisor import advise
-from backupsync.gradient_noise import NoiseSample, mean_noise_scale
+from backupsync.analysis.backup_advisor import advise
+from backupsync.analysis.gradient_noise import NoiseSample, mean_noise_scale
 from backupsync.report.advisor_inputs import StepStats
 from backupsync.spec import TrainingSpec
 

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from backupsync.planner.stragglers import Assessment, Remediation, StragglerHistory, WorkerHealth
 from backupsync.spec import StragglerSpec
-from backupsync.stragglers import Assessment, Remediation, StragglerHistory, WorkerHealth
 from backupsync_client.simulate import (
     FIRST_SEED,
     SCENARIOS,

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
+from backupsync.analysis.waiting.losses import BLOCK
 from backupsync.inject import Profile
+from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.spec import StragglerSpec
-from backupsync.stragglers.break_even import PRICE_MULTIPLE
-from backupsync.waiting.losses import BLOCK
 from backupsync_client.simulate import (
     FIRST_SEED,
     NEVER,

@@ -4,8 +4,8 @@ import pytest
 from msgspec import structs
 
 from backupsync.inject import Profile
-from backupsync.lifecycle import plan
-from backupsync.lifecycle.types import ReplicaId, Start, Stop
+from backupsync.planner.lifecycle import plan
+from backupsync.planner.lifecycle.types import ReplicaId, Start, Stop
 from backupsync.spec import RunPolicy, StragglerSpec
 from backupsync_client.simulate.cluster import backend, simulation
 from backupsync_client.simulate.cluster.job import Job

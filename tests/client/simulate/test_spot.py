@@ -5,7 +5,7 @@ from statistics import fmean
 
 import pytest
 
-from backupsync.mirrors import choose_mirrors
+from backupsync.analysis.mirrors import choose_mirrors
 from backupsync.spec import RunPolicy
 from backupsync_client.simulate import FIRST_SEED
 from backupsync_client.simulate.cluster.scheduler import NODE_DELETION_SECONDS

@@ -10,7 +10,7 @@ from aiohttp import web
 from waiting import until
 from web_server import WebServer
 
-from backupsync.control_api import AggregatorStatus, Desired, DesiredMember, MemberStatus, Refusal
+from backupsync.protocol.control_api import AggregatorStatus, Desired, DesiredMember, MemberStatus, Refusal
 from backupsync.reasons import Remark
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers, PollTarget, relevant_fields
 from backupsync_operator.k8s.kinds import Key

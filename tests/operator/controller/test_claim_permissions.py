@@ -6,7 +6,7 @@ from kubernetes_fakes.operator_cluster import forever, job
 from message_facts import mentions
 
 from backupsync import reasons
-from backupsync.kube.shared_claims import CHANGE, KEEP, PERMISSIONS_ANNOTATION, applies_fs_group
+from backupsync.planner.kube.shared_claims import CHANGE, KEEP, PERMISSIONS_ANNOTATION, applies_fs_group
 from backupsync_operator.controller import reconciler
 
 KEEPS = {"annotations": {PERMISSIONS_ANNOTATION: KEEP}}

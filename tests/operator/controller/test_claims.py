@@ -12,9 +12,9 @@ from kubernetes_fakes.pod_rendering import environment, resource
 from message_facts import mentions
 from msgspec import UNSET
 
-from backupsync.kube import names
-from backupsync.launch_config import AggregatorLaunch
-from backupsync.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync_operator.controller.checkpoint_claims import claim_problem, parse_quantity
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.job_spec import job_context, job_of

@@ -5,9 +5,9 @@ from kubernetes_fakes.api_errors import Refusal
 from kubernetes_fakes.operator_cluster import forever, job
 from message_facts import mentions
 
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import requested_size
-from backupsync.kube.cluster_backend import cluster_backend, storage_problems
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import requested_size
+from backupsync.planner.kube.cluster_backend import cluster_backend, storage_problems
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Backend, resolved_job

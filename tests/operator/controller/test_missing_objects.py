@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from message_facts import mentions
 
-from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.types import Replica, ReplicaId
 from backupsync_operator.controller.missing_objects import explain_config_map
 from backupsync_operator.k8s.pod_observer import EVENT_READ_SECONDS, PodEvents
 

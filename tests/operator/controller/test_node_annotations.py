@@ -12,7 +12,7 @@ from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from monitoring.fake_prometheus import FakePrometheus, scraped_for_any_target
 from monitoring.metrics_page import page
 
-from backupsync.kube.suspicions import CLEARED_ANNOTATION, StoredSuspicion, encode
+from backupsync.planner.kube.suspicions import CLEARED_ANNOTATION, StoredSuspicion, encode
 from backupsync_operator.controller import suspected_nodes
 from backupsync_operator.controller.suspected_nodes import ANNOTATION, NodeAnnotator, desired_annotations
 from backupsync_operator.k8s.api import Api

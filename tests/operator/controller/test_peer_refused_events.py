@@ -2,7 +2,7 @@
 
 from message_facts import mentions
 
-from backupsync.control_api import Refusal
+from backupsync.protocol.control_api import Refusal
 from backupsync_operator.k8s.event_recorder import REFUSAL_EVENT_SECONDS, refusal_events
 
 UNKNOWN_PEER = Refusal("rank 1 attempt 1", "wrong-key", "not made with this job's key")

@@ -6,7 +6,7 @@ import pytest
 from kubernetes_fakes.operator_cluster import forever, job
 from message_facts import mentions
 
-from backupsync.lifecycle.roles.pending_pods import SETTLING_SECONDS
+from backupsync.planner.lifecycle.roles.pending_pods import SETTLING_SECONDS
 from backupsync_operator.controller.claim_diagnosis import diagnose, explained
 from backupsync_operator.k8s.api import ApiError
 from backupsync_operator.k8s.claim_observer import (

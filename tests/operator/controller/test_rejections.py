@@ -8,7 +8,7 @@ import pytest
 from kubernetes_fakes.fake_api import Object, Refusal
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync_operator.controller import executor
 from backupsync_operator.status.writer import TICK_SECONDS
 
@@ -175,7 +175,7 @@ def test_an_unresponsive_webhook_is_named_in_the_condition(run: Callable[..., An
 def test_a_job_starts_once_its_quota_allows_it(
     run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("backupsync.lifecycle.types.quota_order.RETRY_SECONDS", (0.3,))
+    monkeypatch.setattr("backupsync.planner.lifecycle.types.quota_order.RETRY_SECONDS", (0.3,))
 
     async def body(cluster: Cluster) -> None:
         message = (
@@ -217,8 +217,8 @@ def test_shards_get_their_share_of_a_quota_before_the_backup_workers(
 def test_a_job_that_may_redistribute_fits_its_shards_into_a_quota_after_its_deadline(
     run: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("backupsync.lifecycle.types.quota_order.RETRY_SECONDS", (0.3,))
-    monkeypatch.setattr("backupsync.lifecycle.job.quota_wait.QUOTA_LAG_SECONDS", 0.3)
+    monkeypatch.setattr("backupsync.planner.lifecycle.types.quota_order.RETRY_SECONDS", (0.3,))
+    monkeypatch.setattr("backupsync.planner.lifecycle.job.quota_wait.QUOTA_LAG_SECONDS", 0.3)
 
     async def body(cluster: Cluster) -> None:
         def refuse(verb: str, plural: str, name: str, body: Object) -> Refusal | None:

@@ -9,7 +9,7 @@ from kubernetes_fakes.fake_api import Object
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from monitoring.fake_prometheus import FakePrometheus, scraped_for_any_target
 
-from backupsync.kube.suspicions import (
+from backupsync.planner.kube.suspicions import (
     CLEARED_ANNOTATION,
     SUSPICIONS_ANNOTATION,
     StoredSuspicion,

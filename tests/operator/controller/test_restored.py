@@ -9,8 +9,8 @@ from kubernetes_fakes.fake_api import Object
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from kubernetes_fakes.pod_rendering import environment
 
-from backupsync.kube.checkpoint_storage import run_uid
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.planner.kube.checkpoint_storage import run_uid
+from backupsync.protocol.launch_config import AggregatorLaunch
 
 ON_A_CLAIM = forever(durable=True)
 IN_A_STORE = forever() | {"checkpoint": {"path": "s3://bucket/digits"}}

@@ -4,8 +4,8 @@ import pytest
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
 
-from backupsync.kube import names
-from backupsync.launch_config import AggregatorLaunch, WorkerLaunch, from_environment
+from backupsync.planner.kube import names
+from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch, from_environment
 
 CLAIM = "digits-checkpoint"
 STORE = {"path": "s3://bucket/run"}

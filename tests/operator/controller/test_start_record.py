@@ -10,7 +10,7 @@ from kubernetes_fakes.operator_cluster import Cluster, forever, job, settings
 from kubernetes_fakes.pod_rendering import container, environment
 from tools import ROOT
 
-from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
+from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync.spec import defaults
 from backupsync_operator.controller.job_secret_keys import FIELD, job_key_id
 

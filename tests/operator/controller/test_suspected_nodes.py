@@ -6,9 +6,9 @@ import pytest
 from documents import Object
 from kubernetes_fakes.pod_rendering import context_of
 
-from backupsync.kube.suspicions import StoredSuspicion
-from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId
-from backupsync.stragglers.remediation_history import MAX_NODES
+from backupsync.planner.kube.suspicions import StoredSuspicion
+from backupsync.planner.lifecycle.types import JobStatus, MemberIntent, ReplicaId
+from backupsync.planner.stragglers.remediation_history import MAX_NODES
 from backupsync_operator.controller.suspected_nodes import suspects
 from backupsync_operator.k8s.nodes import KARPENTER_LABEL
 from backupsync_operator.render import pod

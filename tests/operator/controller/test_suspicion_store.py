@@ -11,7 +11,7 @@ from kubernetes_fakes.fake_api import FakeApi, Object, Refusal
 from msgspec import structs
 from waiting import until
 
-from backupsync.kube.suspicions import (
+from backupsync.planner.kube.suspicions import (
     CLEARED_ANNOTATION,
     MAX_CLEARED_NODES,
     MAX_SUSPICIONS,
@@ -20,8 +20,8 @@ from backupsync.kube.suspicions import (
     read_suspicions,
     with_cleared,
 )
-from backupsync.lifecycle.types import JobStatus
-from backupsync.stragglers.remediation_history import with_suspicion
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.stragglers.remediation_history import with_suspicion
 from backupsync_operator.controller.suspicion_store import SuspicionStore
 from backupsync_operator.k8s.api import Api
 from backupsync_operator.k8s.kinds import Key

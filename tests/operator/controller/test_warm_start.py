@@ -6,8 +6,8 @@ from typing import Any
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
 
-from backupsync.kube.names import WARM_START_DIRECTORY
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.planner.kube.names import WARM_START_DIRECTORY
+from backupsync.protocol.launch_config import AggregatorLaunch
 
 from .test_resumed_jobs import launch_of
 

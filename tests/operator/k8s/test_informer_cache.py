@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from backupsync.kube import names
-from backupsync.memory_needs import ContainerMemory
+from backupsync.analysis.memory_needs import ContainerMemory
+from backupsync.planner.kube import names
 from backupsync_operator.k8s.informer_cache import InformerCache, strip_unused_fields
 from backupsync_operator.k8s.kinds import JOBS, NODES, PODS, SERVICES, Key
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 
 
 @pytest.mark.parametrize(

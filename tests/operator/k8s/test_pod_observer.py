@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from backupsync.control_api import AggregatorStatus, MemberStatus
-from backupsync.kube.names import pod_name, replica_labels
-from backupsync.kube.pod_status import unsuitable_image
-from backupsync.lifecycle.state.descriptions import describe_exit
-from backupsync.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.kube.names import pod_name, replica_labels
+from backupsync.planner.kube.pod_status import unsuitable_image
+from backupsync.planner.lifecycle.state.descriptions import describe_exit
+from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.runtime.logs import formatter
 from backupsync.runtime.termination_message import encode_final_status
@@ -23,7 +23,7 @@ WORKER, AGGREGATOR = ReplicaId("worker", 1, 2), ReplicaId("aggregator", 0, 3)
 
 
 def at(seconds: float) -> str:
-    from backupsync.kube.job_status import time_of
+    from backupsync.planner.kube.job_status import time_of
 
     return str(time_of(NOW + seconds))
 

@@ -3,8 +3,8 @@
 import pytest
 from simulations.simulated_backend import World
 
-from backupsync.lifecycle.roles.pending_pods import SETTLING_SECONDS
-from backupsync.lifecycle.types import EmitEvent
+from backupsync.planner.lifecycle.roles.pending_pods import SETTLING_SECONDS
+from backupsync.planner.lifecycle.types import EmitEvent
 from backupsync_operator.k8s.pod_observer import cause
 
 

@@ -10,7 +10,7 @@ from kubernetes_fakes.fake_cluster import StubAggregator
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
 
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync_operator.k8s.kinds import LOCAL_QUEUES
 
 from ..fake_kueue import FakeKueue

@@ -7,8 +7,8 @@ import pytest
 from kubernetes_fakes.pod_rendering import context_of
 from msgspec import structs
 
-from backupsync.control_api import AggregatorStatus
-from backupsync.lifecycle.types import JobStatus, Replica, ReplicaId, Role
+from backupsync.planner.lifecycle.types import JobStatus, Replica, ReplicaId, Role
+from backupsync.protocol.control_api import AggregatorStatus
 from backupsync_operator.kueue.pods_ready import needed_pods_run
 
 from ..fake_kueue import TIME

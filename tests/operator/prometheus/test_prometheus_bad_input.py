@@ -15,7 +15,7 @@ from monitoring.metrics_page import BUSY, page
 from monitoring.prometheus_connection import ASKED, HEALTHY, PAGE, Connection, plain, run
 from waiting import until
 
-from backupsync.stragglers import Samples
+from backupsync.planner.stragglers import Samples
 from backupsync_operator.prometheus import PrometheusClient, SampleSource, Server
 from backupsync_operator.prometheus.client import MAX_RESPONSE_BYTES
 from backupsync_operator.prometheus.poller import MAX_CONCURRENT_QUERIES, OUTAGE_THRESHOLD

@@ -9,7 +9,7 @@ from msgspec import structs
 from waiting import until
 
 from backupsync.errors import BackupSyncError
-from backupsync.stragglers import Samples, unusable_samples
+from backupsync.planner.stragglers import Samples, unusable_samples
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.prometheus import JobQuery, PrometheusPoller, Server, server_of
 from backupsync_operator.prometheus.poller import relevant_fields

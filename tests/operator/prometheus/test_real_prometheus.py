@@ -23,9 +23,9 @@ from monitoring.real_prometheus import RealPrometheus, local
 from tools import self_signed, tool
 from web_server import WebServer
 
-from backupsync.kube import names
-from backupsync.lifecycle.types import JobStatus, ReplicaId
-from backupsync.stragglers import Samples
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.stragglers import Samples
 from backupsync_operator.controller.job_spec import job_of
 from backupsync_operator.prometheus import JobQuery, PrometheusClient, SampleSource, Server
 from backupsync_operator.prometheus.queries import promql

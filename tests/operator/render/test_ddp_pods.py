@@ -7,9 +7,9 @@ from documents import Object
 from kubernetes_fakes.pod_rendering import container, context_of, environment, render, repelled_by, resource
 
 from backupsync import reasons
-from backupsync.kube import names
-from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
-from backupsync.lifecycle.types import JobStatus, MemberIntent, Replacement, ReplicaId, WorkerGroup
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import JobStatus, MemberIntent, Replacement, ReplicaId, WorkerGroup
+from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of
 from backupsync_operator.render import budgets, pod, services

@@ -6,8 +6,8 @@ import pytest
 from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 from msgspec import UNSET
 
-from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime import clean_stop
 from backupsync_operator.render import pod
 from backupsync_operator.render.pod_defaults import PodDefaults

@@ -3,8 +3,8 @@
 import pytest
 from kubernetes_fakes.pod_rendering import environment, render
 
-from backupsync.launch_config import AggregatorLaunch, PodGracePeriods
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.launch_config import AggregatorLaunch, PodGracePeriods
 
 FIELD = "terminationGracePeriodSeconds"
 

@@ -9,9 +9,9 @@ from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from kubernetes_fakes.pod_rendering import container, context_of, environment
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube import names
-from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.types import JobStatus, MemberIntent, ReplicaId, Role
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import JobStatus, MemberIntent, ReplicaId, Role
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync_operator.render import pod
 from backupsync_operator.render.pod_defaults import PodDefaults
 from backupsync_operator.settings import Settings

@@ -7,11 +7,11 @@ import pytest
 from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 
 from backupsync.checkpoints.state_dict_keys import source_field
-from backupsync.control_api import AggregatorStatus
-from backupsync.kube import names
-from backupsync.kube.checkpoint_storage import checkpoint_location, path_problem
-from backupsync.launch_config import AggregatorLaunch, WorkerLaunch
-from backupsync.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import checkpoint_location, path_problem
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.protocol.control_api import AggregatorStatus
+from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync_operator.controller.job_spec import InvalidSpec
 from backupsync_operator.render import budgets, claim, pod, secret, service
 from backupsync_operator.render.objects import service_selector

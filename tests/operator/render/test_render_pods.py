@@ -7,8 +7,8 @@ import pytest
 from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 from msgspec import json as msgjson
 
-from backupsync.launch_config import STORAGE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.launch_config import STORAGE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.render import pod
 

@@ -17,11 +17,9 @@ from message_facts import mentions
 from msgspec import structs
 from pydantic import ValidationError
 
-from backupsync.control_api import AggregatorStatus, PartStatus, ShardStatus
-from backupsync.kube import names
-from backupsync.kube.template_validation import check_fields, template_warnings
-from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
-from backupsync.lifecycle.types import (
+from backupsync.planner.kube import names
+from backupsync.planner.kube.template_validation import check_fields, template_warnings
+from backupsync.planner.lifecycle.types import (
     AggregatorIntent,
     JobStatus,
     MemberIntent,
@@ -31,6 +29,8 @@ from backupsync.lifecycle.types import (
     ReplicaId,
     ShardIntent,
 )
+from backupsync.protocol.control_api import AggregatorStatus, PartStatus, ShardStatus
+from backupsync.protocol.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.aggregator_poller import relevant_fields

@@ -7,9 +7,15 @@ import pytest
 from kubernetes_fakes.pod_rendering import context_of, render
 from message_facts import mentions
 
-from backupsync.kube.security_context import USER
-from backupsync.kube.shared_claims import CHANGE, KEEP, PERMISSIONS_ANNOTATION, conflicts, permission_warnings
-from backupsync.lifecycle.types import Relocation, ReplicaId
+from backupsync.planner.kube.security_context import USER
+from backupsync.planner.kube.shared_claims import (
+    CHANGE,
+    KEEP,
+    PERMISSIONS_ANNOTATION,
+    conflicts,
+    permission_warnings,
+)
+from backupsync.planner.lifecycle.types import Relocation, ReplicaId
 from backupsync_client.cli.validation import check_job
 from backupsync_operator.controller.job_spec import InvalidSpec
 from backupsync_operator.render import pod, project

@@ -8,9 +8,9 @@ from documents import Object
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from kubernetes_fakes.pod_rendering import context_of, environment, resource, without_launch
 
-from backupsync.kube import names
-from backupsync.launch_config import AggregatorLaunch
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync_operator.controller.job_spec import job_of, resolve_shards
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.render import claim, pod

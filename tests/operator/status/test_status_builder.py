@@ -12,17 +12,11 @@ from hypothesis import strategies as st
 from kubernetes_fakes.pod_rendering import context_of
 from msgspec import structs
 
-from backupsync.control_api import (
-    AggregatorStatus,
-    AggregatorTiming,
-    Desired,
-    DesiredMember,
-    MemberStatus,
-)
-from backupsync.kube.job_status import time_of
-from backupsync.lifecycle import must_persist, plan, strip_metrics
-from backupsync.lifecycle.state.plan_builder import with_condition
-from backupsync.lifecycle.types import (
+from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
+from backupsync.planner.kube.job_status import time_of
+from backupsync.planner.lifecycle import must_persist, plan, strip_metrics
+from backupsync.planner.lifecycle.state.plan_builder import with_condition
+from backupsync.planner.lifecycle.types import (
     AggregatorIntent,
     AggregatorMove,
     CrashNode,
@@ -44,12 +38,10 @@ from backupsync.lifecycle.types import (
     StartTimer,
     WorkerGroup,
 )
-from backupsync.lifecycle.types.quota_order import QuotaWait
-from backupsync.lifecycle.types.status import DefaultShards, GroupCrash, VolumeHolder
-from backupsync.lifecycle.types.time_account import TimeAccount
-from backupsync.reasons import Remark
-from backupsync.status_fields import Hang, Progress
-from backupsync.stragglers import (
+from backupsync.planner.lifecycle.types.quota_order import QuotaWait
+from backupsync.planner.lifecycle.types.status import DefaultShards, GroupCrash, VolumeHolder
+from backupsync.planner.lifecycle.types.time_account import TimeAccount
+from backupsync.planner.stragglers import (
     NodeSuspicion,
     RankRecord,
     RemediationRecord,
@@ -57,8 +49,16 @@ from backupsync.stragglers import (
     StragglerHistory,
     WorkerSample,
 )
-from backupsync.stragglers.types import BreakEvenHistory, FollowUp, ProgressMark, RoomWait
-from backupsync.waiting.totals import Finding, TimeBreakdown
+from backupsync.planner.stragglers.types import BreakEvenHistory, FollowUp, ProgressMark, RoomWait
+from backupsync.protocol.control_api import (
+    AggregatorStatus,
+    AggregatorTiming,
+    Desired,
+    DesiredMember,
+    MemberStatus,
+)
+from backupsync.protocol.status_fields import Hang, Progress
+from backupsync.reasons import Remark
 from backupsync_operator.render import Images
 from backupsync_operator.status.builder import (
     StatusInputs,

@@ -7,7 +7,7 @@ from kubernetes_fakes.pod_rendering import resource
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.lifecycle.types import (
+from backupsync.planner.lifecycle.types import (
     JobCondition,
     JobStatus,
     MemberIntent,
@@ -18,9 +18,8 @@ from backupsync.lifecycle.types import (
     ReplicaId,
     RuleChoice,
 )
-from backupsync.lifecycle.types.time_account import TimeAccount
-from backupsync.spec import StragglerRule
-from backupsync.stragglers import (
+from backupsync.planner.lifecycle.types.time_account import TimeAccount
+from backupsync.planner.stragglers import (
     Assessment,
     RankRecord,
     Remediation,
@@ -28,7 +27,8 @@ from backupsync.stragglers import (
     StragglerHistory,
     WorkerHealth,
 )
-from backupsync.stragglers.types import BreakEvenHistory
+from backupsync.planner.stragglers.types import BreakEvenHistory
+from backupsync.spec import StragglerRule
 from backupsync_operator.controller.job_spec import job_of
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.telemetry.metrics import Activity, OperatorMetrics

@@ -18,7 +18,7 @@ from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, DistributedSampler
 
 import backupsync.ddp
-from backupsync.balancing import GUIDE
+from backupsync.analysis.balancing import GUIDE
 from backupsync_worker.ddp.start import Rank
 from ddp_scripts.ddp_cases import run_ranks
 

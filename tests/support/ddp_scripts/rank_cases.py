@@ -17,7 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from backupsync.inject import InjectedStep, Resource
-from backupsync.wire.ddp_messages import Done, Pace
+from backupsync.protocol.wire.ddp_messages import Done, Pace
 from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.hooks import Hooks
 from backupsync_worker.ddp.reporter import Reporter

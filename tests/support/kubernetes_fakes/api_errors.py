@@ -6,7 +6,7 @@ from typing import Any
 
 from documents import Object
 
-from backupsync.kube.template_validation import unknown_fields_at
+from backupsync.planner.kube.template_validation import unknown_fields_at
 from kubernetes_fakes.api_resources import Resource
 
 MODIFIED = "the object has been modified; please apply your changes to the latest version and try again"

@@ -12,9 +12,9 @@ from documents import Object, running, terminated
 from simulations.simulated_aggregator import Aggregator
 from web_server import WebServer
 
-from backupsync.control_api import TERMINATED, AggregatorStatus, Desired, MemberStatus
-from backupsync.kube import names
-from backupsync.launch_config import AggregatorLaunch
+from backupsync.planner.kube import names
+from backupsync.protocol.control_api import TERMINATED, AggregatorStatus, Desired, MemberStatus
+from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync.runtime.termination_message import encode_final_status
 from kubernetes_fakes.fake_api import FakeApi
 from kubernetes_fakes.pod_rendering import environment

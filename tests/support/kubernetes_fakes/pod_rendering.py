@@ -9,10 +9,10 @@ from documents import Object, job_document
 
 pytest.importorskip("kopf", reason="needs the extra `operator`")
 
-from backupsync.kube import names
-from backupsync.kube.names import ROLE_LABEL
-from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch, from_environment
-from backupsync.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.kube import names
+from backupsync.planner.kube.names import ROLE_LABEL
+from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.protocol.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch, from_environment
 from backupsync_operator.controller.job_spec import job_of
 from backupsync_operator.render import Images, JobContext, pod
 from backupsync_operator.render.placeholders import _selects

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from backupsync.metrics.window_stats import PARTS, MemberWindow, Window
+from backupsync.analysis.metrics.window_stats import PARTS, MemberWindow, Window
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
 

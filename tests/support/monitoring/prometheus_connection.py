@@ -7,7 +7,7 @@ from typing import Any
 
 from aiohttp import web
 
-from backupsync.stragglers import Samples
+from backupsync.planner.stragglers import Samples
 from backupsync_operator.prometheus import JobQuery, PrometheusClient, SampleSource, Server
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 from monitoring.fake_prometheus import FakePrometheus, Handler, scraped

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from backupsync.metrics.window_stats import MemberWindow, Window
+from backupsync.analysis.metrics.window_stats import MemberWindow, Window
 from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership
 from backupsync_aggregator.round.events import MemberId
 

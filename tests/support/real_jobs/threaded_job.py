@@ -15,11 +15,11 @@ import msgspec
 import psutil
 import pytest
 
-from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
 from backupsync.inject import load_profile
-from backupsync.launch_config import AggregatorLaunch, WorkerLaunch, control_token
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.control_api import AggregatorStatus
+from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch, control_token
 from backupsync.spec import load_manifest
 from backupsync.trace import Gradient, Iteration, Line, Membership
 from backupsync_client.local.aggregator_client import AggregatorClient, UnreachableError, read_port

@@ -3,7 +3,7 @@
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import (
+from backupsync.protocol.control_api import (
     SHARD_LOST,
     AggregatorStatus,
     AggregatorTiming,

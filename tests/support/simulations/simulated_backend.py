@@ -10,9 +10,8 @@ from documents import job_document
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import TERMINATED, AggregatorStatus, Desired
-from backupsync.lifecycle import plan
-from backupsync.lifecycle.types import (
+from backupsync.planner.lifecycle import plan
+from backupsync.planner.lifecycle.types import (
     Action,
     Delete,
     EmitEvent,
@@ -28,10 +27,11 @@ from backupsync.lifecycle.types import (
     Start,
     Stop,
 )
-from backupsync.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
+from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
+from backupsync.planner.stragglers import Samples
+from backupsync.protocol.control_api import TERMINATED, AggregatorStatus, Desired
 from backupsync.runtime.exit_codes import ExitKind, kind_of
 from backupsync.spec import BackupSyncJob
-from backupsync.stragglers import Samples
 from simulations.simulated_aggregator import Aggregator
 
 

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, TERMINATED
-from backupsync.lifecycle.types import Rejection, Start, Stop
-from backupsync.stragglers import Samples
-from backupsync.waiting.slow_workers import SlowWorker
+from backupsync.analysis.waiting.slow_workers import SlowWorker
+from backupsync.planner.lifecycle.types import Rejection, Start, Stop
+from backupsync.planner.stragglers import Samples
+from backupsync.protocol.control_api import SHARD_LOST, TERMINATED
 from backupsync_aggregator.checkpoints.interval import PREEMPTION_WINDOW_SECONDS
 from backupsync_operator.controller import aggregator_poller
 from backupsync_operator.controller.reconciler import RESYNC_SECONDS

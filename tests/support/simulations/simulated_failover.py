@@ -4,7 +4,7 @@ from typing import Any
 
 from msgspec import structs
 
-from backupsync.control_api import SHARD_LOST, AggregatorStatus, Desired, PartStatus
+from backupsync.protocol.control_api import SHARD_LOST, AggregatorStatus, Desired, PartStatus
 from simulations.simulated_aggregator import Aggregator
 from simulations.simulated_backend import World
 

@@ -11,10 +11,10 @@ import statistics
 from functools import partial
 from itertools import count
 
-from backupsync.formatting import format_count
-from backupsync.lifecycle.roles.recovery.failures import LOST_POD_SECONDS
-from backupsync.lifecycle.types import EmitEvent, Stop
-from backupsync.moves import MAX_RETRY_SECONDS
+from backupsync.planner.lifecycle.roles.recovery.failures import LOST_POD_SECONDS
+from backupsync.planner.lifecycle.types import EmitEvent, Stop
+from backupsync.planner.moves import MAX_RETRY_SECONDS
+from backupsync.runtime.formatting import format_count
 from simulations.simulated_cluster import CORDON, LOST_SECONDS, SCRAPE_SECONDS, DdpJob, OnCluster, ProgramJob
 
 MINUTE = 60.0

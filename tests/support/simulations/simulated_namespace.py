@@ -5,8 +5,8 @@ from typing import Any
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.kube.job_status import time_of
-from backupsync.lifecycle.types import Action, Observed, Rejection, Start
+from backupsync.planner.kube.job_status import time_of
+from backupsync.planner.lifecycle.types import Action, Observed, Rejection, Start
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.k8s.kinds import Key

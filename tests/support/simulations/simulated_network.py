@@ -18,10 +18,10 @@ from types import SimpleNamespace
 import pytest
 import zmq
 
-from backupsync import connector
 from backupsync.checkpoints import background_write
-from backupsync.wire.frames import decode, encode
-from backupsync.zmq_client import ConnectionLost
+from backupsync.protocol import connector
+from backupsync.protocol.wire.frames import decode, encode
+from backupsync.protocol.zmq_client import ConnectionLost
 from backupsync_aggregator import event_loop
 from backupsync_aggregator.network.transport import PeerUnreachable
 from backupsync_aggregator.service import service

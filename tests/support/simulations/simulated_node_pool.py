@@ -4,7 +4,7 @@ from typing import Any
 
 from msgspec import structs
 
-from backupsync.lifecycle.types import Action, Observed, ReplicaId, Start
+from backupsync.planner.lifecycle.types import Action, Observed, ReplicaId, Start
 from simulations.simulated_backend import World
 from simulations.simulated_failover import MirroredWorld
 

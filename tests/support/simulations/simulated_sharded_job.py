@@ -12,12 +12,12 @@ import pytest
 import torch
 from torch import nn
 
-from backupsync.control_api import Desired, DesiredMember, DesiredShard
-from backupsync.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
+from backupsync.protocol.control_api import Desired, DesiredMember, DesiredShard
+from backupsync.protocol.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch
+from backupsync.protocol.wire.shard_messages import GradientChunk
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.short_forms import with_shards
 from backupsync.trace import read_trace
-from backupsync.wire.shard_messages import GradientChunk
 from backupsync_aggregator import main
 from backupsync_aggregator.service import service
 from backupsync_aggregator.shard import main as shard_main

@@ -9,9 +9,9 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.ddp.supervisors import Supervisors
-from backupsync.lifecycle.types import Rejection, ReplicaId, Start
+from backupsync.planner.lifecycle.types import Rejection, ReplicaId, Start
+from backupsync.protocol.wire import ddp_messages as wire
 from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, RankFailure, format_rank_failure
-from backupsync.wire import ddp_messages as wire
 from simulations.simulated_backend import World
 
 SAVES = {"resumes": True, "savesOnSigterm": True}

@@ -5,8 +5,8 @@ from typing import Any
 
 from msgspec import structs
 
-from backupsync.lifecycle.types import EmitEvent, Plan, ReplicaId, Stop
-from backupsync.stragglers import Samples, WorkerSample
+from backupsync.planner.lifecycle.types import EmitEvent, Plan, ReplicaId, Stop
+from backupsync.planner.stragglers import Samples, WorkerSample
 from simulations.simulated_backend import World
 
 SECONDS = 10.0

@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn import functional
 
 import backupsync
-from backupsync import zmq_client
+from backupsync.protocol import zmq_client
 from backupsync.spec import load_manifest
 from backupsync.trace import Ended, Traffic
 from backupsync_client.local.replay import replay

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import numpy as np
 import torch
 
+from backupsync.protocol.wire.data_comparison import DataComparison
 from backupsync.spec.training import LoaderSpec
-from backupsync.wire.data_comparison import DataComparison
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS

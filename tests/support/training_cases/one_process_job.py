@@ -7,9 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.schema import Schema, union
 from backupsync.spec import JobSpec
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.schema import Schema, union
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 from backupsync_aggregator.checkpoints.model_files import state_dict
 from backupsync_aggregator.tensors.gradient_mean import LayoutConverter

@@ -11,11 +11,11 @@ import zmq
 from waiting import until
 
 from backupsync.ddp import standalone
+from backupsync.protocol.wire import ddp_messages as wire
+from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.frames import decode, encode
+from backupsync.protocol.wire.messages import PROTOCOL, Challenge, RefusalCode
 from backupsync.spec import WireSpec
-from backupsync.wire import ddp_messages as wire
-from backupsync.wire.auth import worker_proof
-from backupsync.wire.frames import decode, encode
-from backupsync.wire.messages import PROTOCOL, Challenge, RefusalCode
 from backupsync_worker.ddp.connection import Connection, Credentials, _Outage
 
 KEY = bytes(range(32))

@@ -21,7 +21,7 @@ from msgspec import structs
 from torch.distributed import HashStore
 from waiting import eventually
 
-from backupsync.launch_config import WorkerLaunch, to_environment
+from backupsync.protocol.launch_config import WorkerLaunch, to_environment
 from backupsync.runtime import termination_message
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.working_directory import link_program

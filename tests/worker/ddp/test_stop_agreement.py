@@ -10,7 +10,7 @@ import pytest
 from torch.distributed import HashStore
 from waiting import eventually
 
-from backupsync.wire.ddp_messages import StopAfterStep
+from backupsync.protocol.wire.ddp_messages import StopAfterStep
 from backupsync_worker.ddp.stopping import rank_stop, stop_agreement
 from backupsync_worker.ddp.stopping.rank_stop import Activity, RankStop
 from backupsync_worker.ddp.stopping.stop_agreement import StopAgreement, agreed_iteration

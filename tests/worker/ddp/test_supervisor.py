@@ -9,11 +9,11 @@ from message_facts import mentions
 from msgspec import UNSET, structs
 from waiting import eventually
 
-from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire.frames import encode
+from backupsync.protocol.wire.messages import RefusalCode, Refused
 from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.frames import encode
-from backupsync.wire.messages import RefusalCode, Refused
 from backupsync_client.local.child_process import DDP_WORKER, run_role
 from backupsync_client.local.forkserver import start_process
 from backupsync_client.local.sockets import reserved_free_port

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from backupsync.optim.described import build_described
-from backupsync.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync_worker.optimizer.arguments import record_arguments
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 

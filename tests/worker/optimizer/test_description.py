@@ -13,8 +13,8 @@ from torch import nn, optim
 from backupsync.errors import ProgramError
 from backupsync.optim.described import build_described, is_elementwise, optimizer_class
 from backupsync.optim.plain_values import flat_state, from_plain, nested_state, to_plain
+from backupsync.protocol.wire.optimizer_description import DescribedOptimizer
 from backupsync.spec.training import ELEMENTWISE
-from backupsync.wire.optimizer_description import DescribedOptimizer
 from backupsync_worker.optimizer import trial
 
 from . import own_optimizers as own

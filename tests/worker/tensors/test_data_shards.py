@@ -9,8 +9,7 @@ import pytest
 import torch
 from torch.utils.data import IterableDataset
 
-from backupsync.spec.training import LoaderSpec
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.messages import (
     Assign,
     DataShard,
     DataShardBatch,
@@ -19,6 +18,7 @@ from backupsync.wire.messages import (
     ShardRestored,
     StreamState,
 )
+from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data import stream_cache, stream_snapshots
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from torch import nn
 
 from backupsync.errors import ProgramError
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.schema import Schema
 from backupsync_worker.tensors.flat_model import FlatModel
 
 CHUNK = 4096

@@ -10,8 +10,8 @@ from msgspec import structs
 from real_jobs.device_files import restrict_to_other_group, without_capabilities
 
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import WorkerLaunch
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, UNUSABLE_GPU, Exit
 from backupsync_worker.ddp.launch import launcher
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 from training_cases.narrowed_gradients import SPECIAL_VALUES, Narrowed, bits, exact_values, push_gradients
 
-from backupsync.wire.shared_memory import SharedMemory
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync_worker.tensors import gradient_narrowing
 from backupsync_worker.tensors.flat_model import FlatModel
 

@@ -6,8 +6,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from backupsync.errors import ProgramError
-from backupsync.wire.schema import shared_ranges
-from backupsync.wire.shared_memory import SharedMemory
+from backupsync.protocol.wire.schema import shared_ranges
+from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync_worker.tensors.flat_model import FlatModel
 
 from .torch_gradients import quadratic, reference

@@ -5,8 +5,8 @@ import pytest
 import torch
 from message_facts import mentions
 
-from backupsync.batch_ranges import LengthGrouping
 from backupsync.errors import ProgramError
+from backupsync.protocol.batch_ranges import LengthGrouping
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.data.length_groups import read_lengths, window_bounds

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from backupsync.wire.shared_memory import ReadOnlyMapping, SharedMemory, map_readable
+from backupsync.protocol.wire.shared_memory import ReadOnlyMapping, SharedMemory, map_readable
 from backupsync_worker.tensors.flat_model import FlatModel
 
 

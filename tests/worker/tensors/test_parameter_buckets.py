@@ -4,9 +4,9 @@ import pytest
 import torch
 from torch import nn
 
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import Schema
 from backupsync_worker.tensors.lazy_parameters import PART_BYTES, Bucket
 from backupsync_worker.tensors.tensor_memory import owns_storage
 

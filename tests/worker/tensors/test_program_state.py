@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from training_cases.one_process_job import Job, Worker, spec_of
 
-from backupsync.wire.schema import is_program_state
+from backupsync.protocol.wire.schema import is_program_state
 from backupsync_aggregator.checkpoints.serialization import describe, restore, tensors_of
 from backupsync_worker.tensors import program_state
 

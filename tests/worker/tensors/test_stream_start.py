@@ -12,8 +12,8 @@ from message_facts import mentions
 from torch.utils.data import IterableDataset
 
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.messages import StreamStart, StreamState
 from backupsync.spec.training import LoaderSpec
-from backupsync.wire.messages import StreamStart, StreamState
 from backupsync_worker.data import clock_seeds, stream_start
 from backupsync_worker.data.fingerprints import fingerprint
 

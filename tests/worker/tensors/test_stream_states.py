@@ -16,8 +16,7 @@ from message_facts import mentions
 from msgspec import msgpack
 from torch.utils.data import IterableDataset
 
-from backupsync.spec.training import LoaderSpec
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.messages import (
     Assign,
     CatchingUp,
     DataShard,
@@ -26,6 +25,7 @@ from backupsync.wire.messages import (
     ShardRead,
     StreamState,
 )
+from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data import stream_cache, stream_reader, stream_snapshots
 from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.state_encoding import decode_state, encode_state

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from backupsync.wire.messages import FIELD_HASH_FORMAT, MAX_HASHED_FIELDS
+from backupsync.protocol.wire.messages import FIELD_HASH_FORMAT, MAX_HASHED_FIELDS
 
 _WHOLE_BATCHES: Final = 4
 """How many distinct mini-batches two workers must read in the same order to count as reading the same."""

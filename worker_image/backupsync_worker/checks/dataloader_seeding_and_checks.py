@@ -15,11 +15,11 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from backupsync import reasons
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire.messages import OwnBatches, OwnExamples
 from backupsync.reasons import Notice
 from backupsync.runtime.patches import Patch
 from backupsync.spec import JobSpec
-from backupsync.wire.messages import OwnBatches, OwnExamples
 from backupsync_worker.checks.batch_hashes import (
     BatchFingerprints,
     are_only_indices,

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch.utils.data import Subset
 
-from backupsync.wire.messages import MAX_OWN_EXAMPLES, OwnExamples
+from backupsync.protocol.wire.messages import MAX_OWN_EXAMPLES, OwnExamples
 from backupsync_worker.checks.loader_passes import LoaderPass, is_sized
 
 

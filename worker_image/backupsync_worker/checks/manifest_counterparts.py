@@ -15,10 +15,10 @@ from torch.optim import SGD, Optimizer, lr_scheduler
 
 from backupsync.optim.arguments import numbers
 from backupsync.optim.optimizer import IMPLEMENTATION, KIND, assign_groups, optimizer_classes
+from backupsync.protocol.wire.messages import TensorEntry
 from backupsync.spec import TrainingSpec
 from backupsync.spec.suggestions import in_program_or_ddp_mode, kept_by_ddp_mode
 from backupsync.spec.training import Scaling
-from backupsync.wire.messages import TensorEntry
 
 KEPT: Final = in_program_or_ddp_mode("optimizer and schedule")
 _KEPT_CLIPPING: Final = kept_by_ddp_mode("clipping")

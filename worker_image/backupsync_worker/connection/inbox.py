@@ -7,9 +7,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, Literal
 
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import (
     AbortEvaluation,
     Assign,
     Evaluate,
@@ -24,8 +24,8 @@ from backupsync.wire.messages import (
     Stale,
     Verdict,
 )
-from backupsync.wire.partition import Partition, Piece
-from backupsync.wire.schema import Schema
+from backupsync.protocol.wire.partition import Partition, Piece
+from backupsync.protocol.wire.schema import Schema
 from backupsync_worker.connection.sections import AGGREGATOR, ArrivingSection, Section
 
 SectionName = Literal["moving", "frozen", "ema"]

@@ -12,13 +12,11 @@ from typing import Final, NamedTuple, TypeVar
 
 import zmq
 
-from backupsync.connector import Connector, expect
 from backupsync.errors import Refused as RefusedError
-from backupsync.launch_config import WorkerLaunch
-from backupsync.runtime.cpu_usage import cpu_limit
-from backupsync.spec import JobSpec
-from backupsync.wire.frames import FROM_AGGREGATOR
-from backupsync.wire.messages import (
+from backupsync.protocol.connector import Connector, expect
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire.frames import FROM_AGGREGATOR
+from backupsync.protocol.wire.messages import (
     PROTOCOL,
     WEIGHTS_CHUNK_BYTES,
     FetchWeights,
@@ -30,9 +28,11 @@ from backupsync.wire.messages import (
     WeightsHeader,
     Welcome,
 )
-from backupsync.wire.schema import ITEM_BYTES, Schema, chunks, elements
-from backupsync.wire.shard_messages import SHARD_TO_WORKER, ShardToWorker
-from backupsync.zmq_client import Address, ConnectionLost, Link
+from backupsync.protocol.wire.schema import ITEM_BYTES, Schema, chunks, elements
+from backupsync.protocol.wire.shard_messages import SHARD_TO_WORKER, ShardToWorker
+from backupsync.protocol.zmq_client import Address, ConnectionLost, Link
+from backupsync.runtime.cpu_usage import cpu_limit
+from backupsync.spec import JobSpec
 
 _FIRST_PAUSE_SECONDS = 0.05
 _LONGEST_PAUSE_SECONDS = 2.0

@@ -20,13 +20,10 @@ from msgspec import UNSET, UnsetType, structs
 
 from backupsync import reasons
 from backupsync.errors import Refused as RefusedError
-from backupsync.launch_config import WorkerLaunch
-from backupsync.runtime.exit_codes import Exit
-from backupsync.runtime.program_digests import PROGRAM_FILES
-from backupsync.silence import SilenceTimer
-from backupsync.spec import JobSpec
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import (
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.silence import SilenceTimer
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import (
     AFTER_LOOP,
     AddedBuffer,
     Assign,
@@ -54,11 +51,14 @@ from backupsync.wire.messages import (
     StreamStart,
     Timing,
 )
-from backupsync.wire.optimizer_description import OptimizerDescription
-from backupsync.wire.quantization import encode_gradient, piece_sizes
-from backupsync.wire.schema import Schema, chunks, shared_buffers
-from backupsync.wire.shared_memory import ReadOnlyMapping
-from backupsync.zmq_client import ConnectionLost, Link
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.quantization import encode_gradient, piece_sizes
+from backupsync.protocol.wire.schema import Schema, chunks, shared_buffers
+from backupsync.protocol.wire.shared_memory import ReadOnlyMapping
+from backupsync.protocol.zmq_client import ConnectionLost, Link
+from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.program_digests import PROGRAM_FILES
+from backupsync.spec import JobSpec
 from backupsync_worker.connection.inbox import Inbox
 from backupsync_worker.connection.join import FetchedWeights, Joiner
 from backupsync_worker.connection.sections import AGGREGATOR

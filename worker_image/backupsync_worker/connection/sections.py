@@ -8,12 +8,12 @@ from typing import Final
 import numpy as np
 from msgspec import UNSET
 
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import ParameterOrder, Parameters
-from backupsync.wire.partition import Piece
-from backupsync.wire.quantization import apply_delta
-from backupsync.wire.schema import ALIGNMENT, Slot
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import ParameterOrder, Parameters
+from backupsync.protocol.wire.partition import Piece
+from backupsync.protocol.wire.quantization import apply_delta
+from backupsync.protocol.wire.schema import ALIGNMENT, Slot
 
 AGGREGATOR: Final = -1
 """The index that stands for the aggregator where senders of parameters are identified by their shard's

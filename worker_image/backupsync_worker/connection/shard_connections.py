@@ -6,11 +6,11 @@ from typing import Final
 
 import zmq
 
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.auth import attach_proof, matches
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Leave, Parameters, Refused
-from backupsync.zmq_client import ConnectionLost, Link
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.auth import attach_proof, matches
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import Leave, Parameters, Refused
+from backupsync.protocol.zmq_client import ConnectionLost, Link
 
 _POLL_SECONDS: Final = 0.05
 """The least time between two polls of the shards' sockets while a gradient is being sent. The worker checks

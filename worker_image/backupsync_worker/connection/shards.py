@@ -18,12 +18,10 @@ from msgspec import UnsetType
 
 from backupsync.errors import BackupSyncError
 from backupsync.errors import Refused as RefusedError
-from backupsync.launch_config import WorkerLaunch
-from backupsync.runtime.process import raise_open_file_limit
-from backupsync.spec import JobSpec
-from backupsync.wire import shard_messages as shard
-from backupsync.wire.frames import Buffer, largest_message
-from backupsync.wire.messages import (
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire import shard_messages as shard
+from backupsync.protocol.wire.frames import Buffer, largest_message
+from backupsync.protocol.wire.messages import (
     AFTER_LOOP,
     Assign,
     FromAggregator,
@@ -34,9 +32,11 @@ from backupsync.wire.messages import (
     Shards,
     ShardUnreachable,
 )
-from backupsync.wire.partition import GradientPart, Partition
-from backupsync.wire.schema import Schema
-from backupsync.zmq_client import SLICE, ConnectionLost, Link
+from backupsync.protocol.wire.partition import GradientPart, Partition
+from backupsync.protocol.wire.schema import Schema
+from backupsync.protocol.zmq_client import SLICE, ConnectionLost, Link
+from backupsync.runtime.process import raise_open_file_limit
+from backupsync.spec import JobSpec
 from backupsync_worker.connection.inbox import Inbox, ShardedInbox
 from backupsync_worker.connection.membership import (
     GOODBYE_SECONDS,

@@ -5,9 +5,9 @@ import mmap
 import sys
 from typing import Final
 
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import Region
-from backupsync.wire.shared_memory import ReadOnlyMapping, map_readable, map_writable
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import Region
+from backupsync.protocol.wire.shared_memory import ReadOnlyMapping, map_readable, map_writable
 
 _KEPT_VERSIONS: Final = 8
 """For how many parameter updates a shared memory region stays mapped after its last use. The aggregator

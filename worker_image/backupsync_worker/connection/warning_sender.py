@@ -12,14 +12,14 @@ import zmq
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.connector import expect
 from backupsync.errors import Refused
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.connector import expect
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.frames import FROM_AGGREGATOR
+from backupsync.protocol.wire.messages import PROTOCOL, Challenge, Hello, Note
+from backupsync.protocol.zmq_client import Address, ConnectionLost, Link, curve_key, resolve
 from backupsync.spec import JobSpec
-from backupsync.wire.auth import worker_proof
-from backupsync.wire.frames import FROM_AGGREGATOR
-from backupsync.wire.messages import PROTOCOL, Challenge, Hello, Note
-from backupsync.zmq_client import Address, ConnectionLost, Link, curve_key, resolve
 
 _RETRY_SECONDS: Final = 1.0
 _FLUSH_SECONDS: Final = 3.0

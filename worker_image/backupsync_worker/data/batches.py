@@ -23,11 +23,11 @@ from msgspec import structs
 from torch.utils.data import IterableDataset, default_collate
 
 from backupsync import reasons
-from backupsync.batch_ranges import BatchRange, ExampleRanges, LengthGrouping, OrderKind, batch_index
 from backupsync.errors import ProgramError
+from backupsync.protocol.batch_ranges import BatchRange, ExampleRanges, LengthGrouping, OrderKind, batch_index
+from backupsync.protocol.wire.messages import DataShard, DataShardBatch, Ending, Mobility, StreamStart
 from backupsync.runtime.process import free_memory_bytes
 from backupsync.spec.training import LoaderSpec
-from backupsync.wire.messages import DataShard, DataShardBatch, Ending, Mobility, StreamStart
 from backupsync_worker.data.collate import Collate, Collated, Collator, is_default_extended
 from backupsync_worker.data.data_checks import DataChecks, DataSource
 from backupsync_worker.data.dataset_checks import COMPARED_EXAMPLES

@@ -9,9 +9,9 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
+from backupsync.protocol.wire.data_comparison import MIN_REPEATS, DataComparison
+from backupsync.protocol.wire.messages import DataFingerprint, DataShard
 from backupsync.reasons import Notice
-from backupsync.wire.data_comparison import MIN_REPEATS, DataComparison
-from backupsync.wire.messages import DataFingerprint, DataShard
 from backupsync_worker.data.collate import Collated
 from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_copy
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples

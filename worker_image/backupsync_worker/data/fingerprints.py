@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from backupsync.wire.stream_start import DIGEST_BYTES
+from backupsync.protocol.wire.stream_start import DIGEST_BYTES
 from backupsync_worker.tensors.references import fields_of
 
 _SAMPLED_ELEMENTS: Final = 251

@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import IterableDataset
 
-from backupsync.batch_ranges import LengthGrouping
 from backupsync.errors import ProgramError
+from backupsync.protocol.batch_ranges import LengthGrouping
 from backupsync_worker.data.readers import length_of
 
 GROUP_BY_LENGTH_FIELD: Final = "spec.training.loader.groupByLength = true"

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import torch
 
-from backupsync.wire.shared_memory import create_memory_file
+from backupsync.protocol.wire.shared_memory import create_memory_file
 from backupsync_worker.data.pickling import TensorPickler
 
 SHARED_BYTES: Final = 256 << 10

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from backupsync.batch_ranges import ExampleRanges, LengthGrouping, OrderKind
+from backupsync.protocol.batch_ranges import ExampleRanges, LengthGrouping, OrderKind
 from backupsync_worker.data.length_groups import GroupedOrder, Lengths
 from backupsync_worker.tensors.seeding import stream_seed
 

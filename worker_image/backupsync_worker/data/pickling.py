@@ -22,9 +22,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from backupsync.file_status import exists
-from backupsync.wire.messages import Region
-from backupsync.wire.shared_memory import SharedMemory, map_readable
+from backupsync.protocol.wire.messages import Region
+from backupsync.protocol.wire.shared_memory import SharedMemory, map_readable
+from backupsync.runtime.file_status import exists
 from backupsync_worker.data.shared_views import Layout, View, shared_views
 
 _LARGE_BYTES: Final = 1 << 20

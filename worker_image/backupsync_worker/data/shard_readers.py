@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from backupsync.wire.messages import DataShard, DataShardBatch
+from backupsync.protocol.wire.messages import DataShard, DataShardBatch
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.module_settings import variables_read_by
 from backupsync_worker.data.state_encoding import example_bytes

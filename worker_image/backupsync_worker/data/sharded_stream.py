@@ -8,7 +8,7 @@ from typing import Any, Final
 from msgspec import UNSET, structs
 
 from backupsync import reasons
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.messages import (
     Assign,
     DataShard,
     DataShardBatch,

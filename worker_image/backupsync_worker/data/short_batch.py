@@ -14,7 +14,7 @@ from typing import Any, Final
 import torch
 
 from backupsync.errors import BackupSyncError, ProgramError
-from backupsync.wire.messages import SHORT_BATCH
+from backupsync.protocol.wire.messages import SHORT_BATCH
 from backupsync_worker.data.loader_pool import LoaderDied
 
 UNRELATED_TO_SIZE: Final = (BackupSyncError, MemoryError, torch.OutOfMemoryError, LoaderDied, BdbQuit)

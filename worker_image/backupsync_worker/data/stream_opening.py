@@ -8,8 +8,8 @@ from types import NoneType
 from typing import Any, Final, NamedTuple, Self
 
 from backupsync import reasons
+from backupsync.protocol.wire.messages import DataShard, Mobility
 from backupsync.reasons import Remark
-from backupsync.wire.messages import DataShard, Mobility
 from backupsync_worker.data import hugging_face
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard, wrong_split

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import UNSET, DecodeError, UnsetType, msgpack
 
 from backupsync import reasons
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.messages import (
     Assign,
     CatchingUp,
     DataShard,

@@ -14,9 +14,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
+from backupsync.protocol.wire.messages import StartExtent
+from backupsync.protocol.wire.stream_start import DIGEST_BYTES, is_other_start
 from backupsync.spec.training import PREFETCH_FACTOR
-from backupsync.wire.messages import StartExtent
-from backupsync.wire.stream_start import DIGEST_BYTES, is_other_start
 from backupsync_worker.data.hugging_face import epoch_changes_examples
 from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching

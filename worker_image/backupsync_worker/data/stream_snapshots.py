@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from msgspec import Struct, msgpack, structs
 
-from backupsync.wire.messages import MAX_STREAM_STATE_BYTES
+from backupsync.protocol.wire.messages import MAX_STREAM_STATE_BYTES
 from backupsync_worker.data.state_encoding import encode_state, example_bytes
 from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
 

@@ -12,8 +12,8 @@ import torch
 from torch.utils.data import IterableDataset
 
 from backupsync import reasons
-from backupsync.wire.messages import StartExtent
-from backupsync.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES, SAVED_EXAMPLES
+from backupsync.protocol.wire.messages import StartExtent
+from backupsync.protocol.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES, SAVED_EXAMPLES
 from backupsync_worker.data.clock_seeds import program_reduces_clock
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.module_settings import variables_read_by

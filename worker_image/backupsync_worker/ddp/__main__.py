@@ -10,7 +10,7 @@ import msgspec
 
 import backupsync
 from backupsync.errors import ProgramError
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.crash_output import enable_crash_reports
 from backupsync.runtime.termination_message import LOST_PEER
 from backupsync_worker.ddp.launch.agent_link import offer_stack

@@ -13,14 +13,14 @@ from typing import Final, NamedTuple
 import zmq
 
 from backupsync import reasons
-from backupsync.connector import Connector
 from backupsync.errors import Refused
+from backupsync.protocol.connector import Connector
+from backupsync.protocol.wire import ddp_messages as wire
+from backupsync.protocol.wire.ddp_messages import RankProof
+from backupsync.protocol.wire.messages import PROTOCOL, RefusalCode
+from backupsync.protocol.zmq_client import SLICE, ConnectionLost, Link
 from backupsync.reasons import Remark
 from backupsync.spec import WireSpec
-from backupsync.wire import ddp_messages as wire
-from backupsync.wire.ddp_messages import RankProof
-from backupsync.wire.messages import PROTOCOL, RefusalCode
-from backupsync.zmq_client import SLICE, ConnectionLost, Link
 
 _RETRY_SECONDS: Final = 0.25
 _ANSWER_SECONDS: Final = 0.5

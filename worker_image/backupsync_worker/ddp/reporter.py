@@ -19,7 +19,7 @@ from msgspec import structs
 from torch import Tensor, nn
 
 from backupsync.inject import InjectedStep
-from backupsync.wire.ddp_messages import Done, Ready, Wait
+from backupsync.protocol.wire.ddp_messages import Done, Ready, Wait
 from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.graph import count_collectives, count_hooks, is_inside_backward, script_line
 from backupsync_worker.ddp.measurement.host_times import HostTimes

@@ -23,14 +23,14 @@ from backupsync_startup.import_callbacks import after_import
 import backupsync.ddp.decisions  # noqa: F401 -- before a module of the script can shadow its imports
 from backupsync import reasons
 from backupsync.ddp.hangs import HANG_SECONDS, describe_place, standstill_advice
-from backupsync.formatting import format_duration
 from backupsync.inject import InjectedStep
-from backupsync.launch_config import NODE_VARIABLE, WorkerLaunch, same_rank_remedy
+from backupsync.protocol.launch_config import NODE_VARIABLE, WorkerLaunch, same_rank_remedy
+from backupsync.protocol.wire.ddp_messages import Done, Heartbeat, Position
+from backupsync.protocol.wire.messages import Outcome, Timing
 from backupsync.reasons import Remark
+from backupsync.runtime.formatting import format_duration
 from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.runtime.tested_torch import untested_torch_warning
-from backupsync.wire.ddp_messages import Done, Heartbeat, Position
-from backupsync.wire.messages import Outcome, Timing
 from backupsync_worker.ddp.connection import Connection, Credentials, say
 from backupsync_worker.ddp.launch.one_machine import watch_claimed_ranks
 from backupsync_worker.ddp.launch.rdma_check import rdma_warning, use_tcp_if_rdma_must_fail

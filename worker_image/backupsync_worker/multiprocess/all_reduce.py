@@ -13,10 +13,10 @@ from torch import Tensor, nn
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.buffer_rules import is_averaged
+from backupsync.protocol.wire.messages import LOCAL_PARAMETERS
+from backupsync.protocol.wire.schema import NUMBER_PREFIX, Schema, union
 from backupsync.reasons import Notice
-from backupsync.wire.buffer_rules import is_averaged
-from backupsync.wire.messages import LOCAL_PARAMETERS
-from backupsync.wire.schema import NUMBER_PREFIX, Schema, union
 from backupsync_worker.multiprocess.coordination import WorkerGroup, delay_connection_errors, mismatch_error
 from backupsync_worker.telemetry.logged_values import ProcessLog
 from backupsync_worker.tensors.flat_model import FlatModel

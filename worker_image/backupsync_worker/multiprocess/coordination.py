@@ -17,10 +17,8 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
-from backupsync.reasons import Notice
-from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import (
     Abandoned,
     Assign,
     DataFingerprint,
@@ -29,7 +27,9 @@ from backupsync.wire.messages import (
     OwnExamples,
     TensorEntry,
 )
-from backupsync.wire.shared_memory import create_memory_file
+from backupsync.protocol.wire.shared_memory import create_memory_file
+from backupsync.reasons import Notice
+from backupsync.runtime.exit_codes import Exit
 from backupsync_worker.runtime.local_rank import LocalRank
 from backupsync_worker.tensors.accumulation import Abandon
 

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from backupsync.wire.messages import Abandoned, Exhausted
+from backupsync.protocol.wire.messages import Abandoned, Exhausted
 from backupsync_worker.multiprocess.all_reduce import GradientCombiner, PartialLoss
 from backupsync_worker.telemetry.logged_values import ProcessLog
 from backupsync_worker.tensors.accumulation import Accumulation, ComputedGradient

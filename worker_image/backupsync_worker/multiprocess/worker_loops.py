@@ -4,11 +4,9 @@ from contextlib import suppress
 from typing import Any
 
 from backupsync import reasons
-from backupsync.reasons import Notice
-from backupsync.runtime.exit_codes import Exit
-from backupsync.wire.data_comparison import DataComparison
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.data_comparison import DataComparison
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import (
     Abandoned,
     Assign,
     DataFingerprint,
@@ -17,8 +15,10 @@ from backupsync.wire.messages import (
     OwnBatches,
     OwnExamples,
 )
-from backupsync.wire.schema import Schema
-from backupsync.zmq_client import ConnectionLost
+from backupsync.protocol.wire.schema import Schema
+from backupsync.protocol.zmq_client import ConnectionLost
+from backupsync.reasons import Notice
+from backupsync.runtime.exit_codes import Exit
 from backupsync_worker.connection.membership import Membership, ModelInfo
 from backupsync_worker.multiprocess.all_reduce import GradientCombiner
 from backupsync_worker.multiprocess.coordination import (

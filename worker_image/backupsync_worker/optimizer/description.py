@@ -14,8 +14,12 @@ from backupsync.errors import ProgramError
 from backupsync.optim.described import TORCH_MODULE
 from backupsync.optim.optimizer import IMPLEMENTATION, optimizer_classes
 from backupsync.optim.plain_values import NotPlainError, to_plain
+from backupsync.protocol.wire.optimizer_description import (
+    DescribedGroup,
+    DescribedOptimizer,
+    OptimizerDescription,
+)
 from backupsync.spec.suggestions import kept_by_ddp_mode
-from backupsync.wire.optimizer_description import DescribedGroup, DescribedOptimizer, OptimizerDescription
 from backupsync_worker.optimizer.arguments import arguments_of, given_values
 from backupsync_worker.tensors.model_layout import tensor_refs
 

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from backupsync.errors import ProgramError
-from backupsync.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync_worker.optimizer.description import (
     MEMBERS,
     USE_SCHEDULE,

@@ -28,7 +28,7 @@ from backupsync.optim.plain_values import (
     nested_state,
     to_plain,
 )
-from backupsync.wire.optimizer_description import OptimizerDescription
+from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync_worker.optimizer.description import MEMBERS, USE_ANOTHER, refusal
 from backupsync_worker.tensors.model_layout import DTYPE_NAMES
 from backupsync_worker.tensors.seeding import fork_rng

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from backupsync.file_status import exists
+from backupsync.runtime.file_status import exists
 
 _GROUP_ACCESS: Final = stat.S_IRGRP | stat.S_IWGRP
 

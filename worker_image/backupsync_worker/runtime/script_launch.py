@@ -8,8 +8,8 @@ from itertools import takewhile
 from pathlib import Path
 
 from backupsync.errors import ProgramError
-from backupsync.file_status import is_file
-from backupsync.launch_config import WorkerLaunch, to_environment
+from backupsync.protocol.launch_config import WorkerLaunch, to_environment
+from backupsync.runtime.file_status import is_file
 from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.spec import ProgramSpec
 

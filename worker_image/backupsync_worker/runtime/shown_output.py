@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
+from backupsync.protocol.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
 from backupsync.runtime.output_records import OutputKind, OutputRecord
 from backupsync.runtime.stdio import copy_stream, lossy_stream
 

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from backupsync.launch_config import START_VARIABLE, WorkerLaunch
+from backupsync.protocol.launch_config import START_VARIABLE, WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 
 _STANDARD_STREAMS: Final = 3

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from backupsync import reasons
-from backupsync.best_and_mean_metrics import mean_of
+from backupsync.analysis.best_and_mean_metrics import mean_of
 from backupsync.errors import ProgramError
 from backupsync.reasons import Notice
 from backupsync_worker.telemetry.metric_validation import MAX_METRICS, validate_metrics

@@ -16,7 +16,7 @@ from wsgiref.simple_server import WSGIServer
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, start_http_server
 
 from backupsync.errors import BackupSyncError
-from backupsync.wire.messages import Timing
+from backupsync.protocol.wire.messages import Timing
 
 Phase = Literal["starting", "waiting", "data", "compute", "push", "evaluate"]
 _BUCKETS = (

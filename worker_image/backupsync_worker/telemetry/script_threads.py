@@ -10,8 +10,8 @@ from contextlib import suppress
 from threading import Thread
 from typing import Final
 
-from backupsync.busy_threads import BUSY_SHARE, IDLE_SHARE, ThreadLoad
-from backupsync.wire.messages import MAX_THREADS
+from backupsync.analysis.busy_threads import BUSY_SHARE, IDLE_SHARE, ThreadLoad
+from backupsync.protocol.wire.messages import MAX_THREADS
 from backupsync_worker.runtime.stacks import Stack, read_stacks, user_line
 
 INTERVAL_SECONDS: Final = 0.5

@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from backupsync.protocol.wire.messages import Timing
 from backupsync.runtime.cpu_usage import READ_BYTES, throttled_seconds
-from backupsync.wire.messages import Timing
 
 Part = Literal["data", "push"]
 

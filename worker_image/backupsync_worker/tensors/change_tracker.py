@@ -20,11 +20,11 @@ from torch.nn.modules.module import (
 )
 
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.messages import Role, TensorEntry
+from backupsync.protocol.wire.schema import FLOATING, Schema, Section, joint_role
 from backupsync.reasons import Notice
 from backupsync.runtime.patches import Patch
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.messages import Role, TensorEntry
-from backupsync.wire.schema import FLOATING, Schema, Section, joint_role
 from backupsync_worker.tensors.device import Bytes
 from backupsync_worker.tensors.local_parameters import LocalParameters
 from backupsync_worker.tensors.model_checks import UnregisteredParameterCheck

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
-from backupsync.wire.schema import ITEM_BYTES
+from backupsync.protocol.wire.schema import ITEM_BYTES
 
 DTYPES: Final[dict[str, torch.dtype]] = {name: getattr(torch, name) for name in ITEM_BYTES}
 """The torch dtypes that workers and the aggregator can exchange, by their names in
-`backupsync.wire.schema.ITEM_BYTES`."""
+`backupsync.protocol.wire.schema.ITEM_BYTES`."""
 
 _LARGE_BYTES: Final = 1 << 20
 """The size from which a CPU tensor is copied with the C library's `memmove` instead of torch's `copy_`, if it

@@ -1,7 +1,7 @@
 """Quantizes a gradient to Int8 on its GPU, so that the host neither copies nor encodes float32 values.
 
-The payload is the one that `backupsync.wire.quantization.encode_gradient` computes on the CPU, except
-where the last bit of a square root or quotient differs.
+The payload is the one that `backupsync.protocol.wire.quantization.encode_gradient` computes on the CPU,
+except where the last bit of a square root or quotient differs.
 """
 
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from functools import cache
 import torch
 from torch import Tensor
 
-from backupsync.wire.quantization import BLOCK, LEVELS, dither_ranges, dither_table
+from backupsync.protocol.wire.quantization import BLOCK, LEVELS, dither_ranges, dither_table
 
 
 def quantize(pieces: Sequence[Tensor], seed: tuple[int, ...]) -> Tensor:

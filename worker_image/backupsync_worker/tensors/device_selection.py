@@ -8,7 +8,7 @@ from torch import nn
 
 from backupsync import reasons
 from backupsync.errors import BackupSyncError
-from backupsync.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
+from backupsync.protocol.launch_config import WORKER_VARIABLE, WorkerLaunch, from_environment
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import UNUSABLE_GPU
 from backupsync.spec import JobSpec

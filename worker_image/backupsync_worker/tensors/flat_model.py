@@ -11,10 +11,10 @@ import torch
 from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.frames import Buffer
-from backupsync.wire.schema import Schema, Section, Slot
-from backupsync.wire.shared_memory import ReadOnlyMapping
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.schema import Schema, Section, Slot
+from backupsync.protocol.wire.shared_memory import ReadOnlyMapping
 from backupsync_worker.tensors.change_tracker import ChangeTracker
 from backupsync_worker.tensors.device import DTYPES, Bytes, bytes_of
 from backupsync_worker.tensors.gradient_push import GradientPush

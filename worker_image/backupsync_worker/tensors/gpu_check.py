@@ -13,8 +13,8 @@ from typing import Final
 
 import torch
 
-from backupsync.file_status import exists
 from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED
+from backupsync.runtime.file_status import exists
 from backupsync_worker.runtime.device_access import DeviceProblem, find_access_problem
 
 _DRIVER_FILE: Final = Path("/dev/nvidiactl")

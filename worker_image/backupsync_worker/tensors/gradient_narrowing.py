@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from backupsync.wire.schema import GradientSlot
+from backupsync.protocol.wire.schema import GradientSlot
 
 SMALLEST_TENSOR: Final = 4096
 """The fewest elements of a tensor that is tested. A smaller one saves under 3 µs at 25 Gbit/s, which is less

@@ -27,8 +27,8 @@ import torch
 from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.schema import ITEM_BYTES, GradientSlot, gradient_runs, shared_ranges
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.schema import ITEM_BYTES, GradientSlot, gradient_runs, shared_ranges
 from backupsync_worker.tensors.device import DTYPES, Bytes, CudaCopier, PendingCopy, bytes_of, copy_on_host
 from backupsync_worker.tensors.gradient_narrowing import Narrowing, narrow_on_gpu
 from backupsync_worker.tensors.tensor_memory import owns_storage

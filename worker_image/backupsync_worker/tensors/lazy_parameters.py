@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.nn.functional import multi_head_attention_forward
 from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack, _pop_mode, _push_mode
 
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.schema import Slot
 from backupsync.runtime.patches import Patch
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.schema import Slot
 from backupsync_worker.tensors.device import Bytes, bytes_of
 from backupsync_worker.tensors.tensor_memory import fill
 from backupsync_worker.tensors.transfer import Region, upload

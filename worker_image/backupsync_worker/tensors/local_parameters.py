@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from backupsync.checkpoints.state_dict_keys import KeyTranslator, unwrapped_key
 from backupsync.errors import ProgramError
-from backupsync.wire.messages import LOCAL_PARAMETER_SUMS, LOCAL_PARAMETERS, WeightsHeader
+from backupsync.protocol.wire.messages import LOCAL_PARAMETER_SUMS, LOCAL_PARAMETERS, WeightsHeader
 from backupsync_worker.tensors.model_layout import tensor_refs
 from backupsync_worker.tensors.tensor_memory import fingerprints, ordered_digests
 from backupsync_worker.tensors.write_detection import WriteDetector

@@ -14,9 +14,9 @@ import numpy as np
 import torch
 from torch import nn
 
+from backupsync.protocol.wire.schema import Slot
+from backupsync.protocol.wire.shared_memory import ReadOnlyMapping
 from backupsync.runtime.malloc_tuning import trim_memory
-from backupsync.wire.schema import Slot
-from backupsync.wire.shared_memory import ReadOnlyMapping
 from backupsync_worker.tensors.model_layout import TensorRef
 from backupsync_worker.tensors.tensor_memory import owns_storage
 

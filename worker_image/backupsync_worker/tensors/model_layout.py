@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from backupsync.errors import ProgramError
-from backupsync.wire.messages import Role, TensorEntry
-from backupsync.wire.schema import TRAINED, Schema, Slot
+from backupsync.protocol.wire.messages import Role, TensorEntry
+from backupsync.protocol.wire.schema import TRAINED, Schema, Slot
 from backupsync_worker.tensors.device import DTYPES
 from backupsync_worker.tensors.tensor_memory import copy_all
 

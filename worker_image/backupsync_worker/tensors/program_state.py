@@ -12,8 +12,8 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from backupsync.wire.messages import TensorEntry
-from backupsync.wire.schema import NUMBER_PREFIX, UNSAVED_BUFFER_PREFIX, Schema, is_program_state
+from backupsync.protocol.wire.messages import TensorEntry
+from backupsync.protocol.wire.schema import NUMBER_PREFIX, UNSAVED_BUFFER_PREFIX, Schema, is_program_state
 from backupsync_worker.tensors.device import DTYPES
 from backupsync_worker.tensors.model_layout import DTYPE_NAMES, TensorRef
 from backupsync_worker.tensors.number_encoding import Mark, decode, encode, is_number

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from backupsync import reasons
 from backupsync.checkpoints.state_dict_keys import COMPILED, KeyTranslator, with_tied
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.messages import TensorEntry
 from backupsync.reasons import Notice
-from backupsync.wire.messages import TensorEntry
 from backupsync_worker.connection.join import FetchedWeights
 from backupsync_worker.tensors.device import DTYPES
 from backupsync_worker.tensors.local_parameters import have_digests

@@ -11,8 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.schema import Slot
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.schema import Slot
 from backupsync_worker.tensors.device import DTYPES, Bytes, bytes_of
 
 _UNSHARED_USE_COUNT: Final = 2

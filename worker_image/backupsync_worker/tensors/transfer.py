@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import torch
 from torch import Tensor
 
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.schema import ALIGNMENT
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.schema import ALIGNMENT
 from backupsync_worker.tensors.device import Bytes, copy_memory, is_plain
 from backupsync_worker.tensors.tensor_memory import fill
 

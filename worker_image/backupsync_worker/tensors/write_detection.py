@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from backupsync.errors import ProgramError
-from backupsync.wire.chunked_array import ChunkedArray
-from backupsync.wire.schema import Section, Slot, without_program_state
+from backupsync.protocol.wire.chunked_array import ChunkedArray
+from backupsync.protocol.wire.schema import Section, Slot, without_program_state
 from backupsync_worker.tensors.device import Bytes
 from backupsync_worker.tensors.model_layout import ModelLayout
 from backupsync_worker.tensors.tensor_memory import equals_slot, fingerprints, read_slot

@@ -13,11 +13,11 @@ from torch import nn
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import EVALUATION_ABORTED, Evaluated
+from backupsync.protocol.wire.schema import Schema
 from backupsync.reasons import Notice
 from backupsync.spec import JobSpec
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import EVALUATION_ABORTED, Evaluated
-from backupsync.wire.schema import Schema
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.program_errors import trim_traceback
 from backupsync_worker.telemetry.metric_validation import MAX_ERROR_LENGTH, split_metrics, summarize_problems

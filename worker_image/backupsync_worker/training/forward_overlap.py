@@ -21,10 +21,10 @@ import torch
 from torch import nn
 
 from backupsync import reasons
+from backupsync.protocol.wire.partition import Piece
+from backupsync.protocol.wire.schema import Slot
+from backupsync.protocol.zmq_client import ConnectionLost
 from backupsync.runtime.patches import Patch
-from backupsync.wire.partition import Piece
-from backupsync.wire.schema import Slot
-from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.connection.sections import ArrivingSection
 from backupsync_worker.runtime.compilation import has_compiled

@@ -15,8 +15,7 @@ from torch import Tensor, nn
 from backupsync import reasons
 from backupsync.errors import BackupSyncError, ProgramError
 from backupsync.inject import InjectedStep
-from backupsync.spec import JobSpec
-from backupsync.wire.messages import (
+from backupsync.protocol.wire.messages import (
     SHORT_BATCH,
     SKIPPED_BATCH,
     Abandoned,
@@ -26,8 +25,9 @@ from backupsync.wire.messages import (
     GroupValues,
     Progress,
 )
-from backupsync.wire.schema import UNSAVED_BUFFER_PREFIX, Schema
-from backupsync.zmq_client import ConnectionLost
+from backupsync.protocol.wire.schema import UNSAVED_BUFFER_PREFIX, Schema
+from backupsync.protocol.zmq_client import ConnectionLost
+from backupsync.spec import JobSpec
 from backupsync_worker.connection.membership import Membership, RestartRequired
 from backupsync_worker.data.batches import Batches, MicroBatch
 from backupsync_worker.runtime.signals_and_restart import Stopped

@@ -5,8 +5,8 @@ from functools import partial
 from typing import Any
 
 from backupsync.errors import ProgramError
+from backupsync.protocol.wire.messages import Assign
 from backupsync.spec import JobSpec, Mode
-from backupsync.wire.messages import Assign
 from backupsync_worker.checks.optimizer_methods import has_before_iteration
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.tensors.flat_model import FlatModel

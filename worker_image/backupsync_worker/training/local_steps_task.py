@@ -7,7 +7,7 @@ from typing import Any
 from msgspec import UNSET, UnsetType
 from torch import Tensor
 
-from backupsync.wire.messages import SKIPPED_BATCH
+from backupsync.protocol.wire.messages import SKIPPED_BATCH
 from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.local_optimizer import InnerOptimizer, KeptState

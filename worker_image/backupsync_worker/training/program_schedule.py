@@ -6,7 +6,7 @@ from typing import Any
 
 from backupsync.errors import ProgramError
 from backupsync.optim.plain_values import from_plain
-from backupsync.wire.messages import GroupValues
+from backupsync.protocol.wire.messages import GroupValues
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.runtime.program_errors import is_transient
 from backupsync_worker.training.iteration import Step

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from backupsync.inject import InjectedStep, Injector
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync_worker.telemetry.step_timing import Stopwatch
 
 _POLL_SECONDS: Final = 0.05

@@ -30,10 +30,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from backupsync.batch_ranges import batch_index
 from backupsync.errors import ProgramError
+from backupsync.protocol.batch_ranges import batch_index
+from backupsync.protocol.zmq_client import ConnectionLost
 from backupsync.spec import JobSpec
-from backupsync.zmq_client import ConnectionLost
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.data.batches import EndOfData
 from backupsync_worker.runtime.program_errors import trim_traceback

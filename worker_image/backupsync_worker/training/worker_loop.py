@@ -11,14 +11,11 @@ from typing import Any, Final
 from msgspec import UNSET, UnsetType
 
 from backupsync import reasons
-from backupsync.batch_ranges import batch_index
 from backupsync.errors import ProgramError, Refused
-from backupsync.launch_config import WorkerLaunch
-from backupsync.runtime.exit_codes import Exit
-from backupsync.runtime.program_digests import PROGRAM_FILES
-from backupsync.spec import JobSpec, features
-from backupsync.wire.frames import Buffer
-from backupsync.wire.messages import (
+from backupsync.protocol.batch_ranges import batch_index
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire.frames import Buffer
+from backupsync.protocol.wire.messages import (
     EXAMPLE_LENGTHS,
     Abandoned,
     Assign,
@@ -32,8 +29,11 @@ from backupsync.wire.messages import (
     StreamStart,
     unreadable_reason,
 )
-from backupsync.wire.schema import Schema
-from backupsync.zmq_client import ConnectionLost
+from backupsync.protocol.wire.schema import Schema
+from backupsync.protocol.zmq_client import ConnectionLost
+from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.program_digests import PROGRAM_FILES
+from backupsync.spec import JobSpec, features
 from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader_seed
 from backupsync_worker.connection.membership import Membership, ModelInfo, RestartRequired
 from backupsync_worker.data.batches import Batches, EndOfData

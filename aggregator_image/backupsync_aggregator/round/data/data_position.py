@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Self
 
-from backupsync.batch_ranges import BatchRange, ExampleRanges
+from backupsync.protocol.batch_ranges import BatchRange, ExampleRanges
 from backupsync.spec import JobSpec
 
 

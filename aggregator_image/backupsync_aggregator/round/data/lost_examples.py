@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from backupsync.batch_ranges import ExampleRanges
+from backupsync.protocol.batch_ranges import ExampleRanges
 from backupsync.trace import LeftOut
 from backupsync_aggregator.round.data.data_position import count_examples, slice_ranges
 

@@ -7,7 +7,7 @@ Evaluation has its state in its own folder. Balancing keeps its state in `SizedT
 import math
 from typing import NamedTuple
 
-from backupsync.wire.messages import DataShard, Mobility
+from backupsync.protocol.wire.messages import DataShard, Mobility
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.round.features.redistribution.global_batch import ProgramLimits
 from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions

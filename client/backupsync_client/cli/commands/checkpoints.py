@@ -14,7 +14,7 @@ from backupsync.checkpoints.layout import AVERAGED, BEST, CLAIMS, MODEL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.safetensors_file import model_iteration
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_dir
+from backupsync.runtime.file_status import is_dir
 from backupsync.spec.store_urls import is_store_url, store_url_problem
 from backupsync_client.cli.backend import Backend, CommandResult
 from backupsync_client.cli.backend_selection import with_cluster_default

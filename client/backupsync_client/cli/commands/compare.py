@@ -10,12 +10,12 @@ from msgspec import UNSET, structs
 from rich.table import Table
 from rich.text import Text
 
-from backupsync.best_and_mean_metrics import Best
-from backupsync.file_status import exists
-from backupsync.formatting import percent
-from backupsync.lifecycle.types import JobStatus
+from backupsync.analysis.best_and_mean_metrics import Best
+from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.report import from_trace, read_report
 from backupsync.report.comparison import ComparedRun, Result, best, compare, disambiguate
+from backupsync.runtime.file_status import exists
+from backupsync.runtime.formatting import percent
 from backupsync.runtime.logs import printable
 from backupsync.spec.retired import is_retired
 from backupsync.trace import TraceError, read_trace

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from backupsync.analysis.gradient_noise import MAX_NOISE_SCALE
 from backupsync.errors import BackupSyncError
-from backupsync.gradient_noise import MAX_NOISE_SCALE
-from backupsync.kube.cluster_backend import expected_job
+from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats, require_synchronous
 from backupsync.spec.overrides import Overrides
 from backupsync.trace import read_trace
@@ -30,7 +30,7 @@ from backupsync_client.local.validation import require_training_packages, torch_
 from backupsync_client.local.virtual_time import virtual_profile
 
 if TYPE_CHECKING:
-    from backupsync.backup_advisor import Advice
+    from backupsync.analysis.backup_advisor import Advice
     from backupsync_client.cli.commands.plan_advice import Network
 
 _SLOWEST_LINK: Final = 0.0001

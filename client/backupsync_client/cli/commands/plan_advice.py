@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from backupsync.backup_advisor import (
+from backupsync.analysis.backup_advisor import (
     Advice,
     LocalStepsAdvice,
     advise,
@@ -13,11 +13,11 @@ from backupsync.backup_advisor import (
     exchange_seconds,
     with_exchange,
 )
+from backupsync.analysis.shard_advisor import MIN_PART_BYTES, ExchangeModel, ShardAdvice, link_load
+from backupsync.analysis.waiting.common_delays import is_slow_enough_for_int8
 from backupsync.errors import BackupSyncError
 from backupsync.report.advisor_inputs import StepStats, TraceStats
-from backupsync.shard_advisor import MIN_PART_BYTES, ExchangeModel, ShardAdvice, link_load
 from backupsync.spec import suggestions
-from backupsync.waiting.common_delays import is_slow_enough_for_int8
 
 
 class Network(NamedTuple):

@@ -1,7 +1,7 @@
 """Chooses what `backupsync plan` recommends from the advisors' predictions, for its text and its options."""
 
-from backupsync.backup_advisor import MIN_SPEEDUP, Advice, Split
-from backupsync.kube.cluster_backend import expected_job
+from backupsync.analysis.backup_advisor import MIN_SPEEDUP, Advice, Split
+from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync.spec import suggestions
 from backupsync.spec.aggregation import MAX_SHARDS

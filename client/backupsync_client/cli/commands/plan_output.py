@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from typing import Final
 
-from backupsync.backup_advisor import Advice, LocalStepsAdvice, Split, exchange_seconds
-from backupsync.gradient_noise import MAX_NOISE_SCALE
+from backupsync.analysis.backup_advisor import Advice, LocalStepsAdvice, Split, exchange_seconds
+from backupsync.analysis.gradient_noise import MAX_NOISE_SCALE
+from backupsync.analysis.shard_advisor import ShardAdvice
 from backupsync.report.advisor_inputs import TraceStats
-from backupsync.shard_advisor import ShardAdvice
 from backupsync.spec import suggestions
 from backupsync.spec.aggregation import MAX_WORKERS
 from backupsync_client.cli.commands.plan_advice import Network

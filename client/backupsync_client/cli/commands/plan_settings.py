@@ -5,7 +5,7 @@ import re
 import shlex
 from typing import Final
 
-from backupsync.backup_advisor import Advice, Split
+from backupsync.analysis.backup_advisor import Advice, Split
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync.spec import BackupSyncJob, JobSpec, Mode, Scaling, TrainingSpec, suggestions
 from backupsync.spec.stragglers import StragglerMode

@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 from msgspec import structs
 
-from backupsync.file_status import is_file
 from backupsync.report import Report, from_trace, read_report
+from backupsync.runtime.file_status import is_file
 from backupsync.trace import read_trace
 from backupsync_client.cli.options import StateDir
 from backupsync_client.cli.output import print_warning

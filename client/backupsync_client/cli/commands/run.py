@@ -11,10 +11,10 @@ import typer
 
 from backupsync.checkpoints.resume_iteration import already_used
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_file
-from backupsync.formatting import format_count
 from backupsync.inject import Profile, load_profile
-from backupsync.kube.cluster_backend import expected_job
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.runtime.file_status import is_file
+from backupsync.runtime.formatting import format_count
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.operating_system import require_linux
 from backupsync.spec import BackupSyncJob

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from backupsync import reasons
-from backupsync.control_api import AggregatorStatus
 from backupsync.errors import BackupSyncError
-from backupsync.formatting import format_count
+from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.report.comparison import label_metrics
+from backupsync.runtime.formatting import format_count
 from backupsync.runtime.import_path import require_utf8_paths
 from backupsync.spec import BackupSyncJob
 from backupsync_client.cli.output import INTERRUPTED, print_message

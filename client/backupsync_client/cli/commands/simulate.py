@@ -9,9 +9,9 @@ import typer
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube.cluster_backend import expected_job
-from backupsync.lifecycle.roles.ddp.saving import why_stop_loses
-from backupsync.lifecycle.types import JobStatus
+from backupsync.planner.kube.cluster_backend import expected_job
+from backupsync.planner.lifecycle.roles.ddp.saving import why_stop_loses
+from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.spec import JobSpec, Mode, StragglerRule, StragglerSpec
 from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.commands import simulate_cluster

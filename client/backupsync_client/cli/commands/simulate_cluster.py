@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, TypeVar
 import typer
 
 from backupsync.errors import BackupSyncError
-from backupsync.formatting import format_count
+from backupsync.runtime.formatting import format_count
 from backupsync.spec import JobSpec
 
 if TYPE_CHECKING:

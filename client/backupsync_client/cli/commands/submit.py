@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync_client.cli.backend_selection import with_cluster
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.cluster_status import ENDED, follow_job, job_line

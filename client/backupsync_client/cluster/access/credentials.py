@@ -15,7 +15,7 @@ import msgspec
 import yaml
 from msgspec import Struct
 
-from backupsync.bounded_reading import read_bounded
+from backupsync.runtime.bounded_reading import read_bounded
 from backupsync_client.cluster.access.kubeconfig import (
     MAX_FILE_BYTES,
     Cluster,

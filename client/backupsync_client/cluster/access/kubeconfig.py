@@ -15,7 +15,7 @@ import msgspec
 import yaml
 from msgspec import Struct, field
 
-from backupsync.bounded_reading import read_bounded
+from backupsync.runtime.bounded_reading import read_bounded
 from backupsync_client.cluster.errors import ClusterError
 
 MAX_FILE_BYTES: Final = 16 << 20

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_dir, is_file
-from backupsync.kube import names
-from backupsync.kube.template_validation import ADDED_ANNOTATION
+from backupsync.planner.kube import names
+from backupsync.planner.kube.template_validation import ADDED_ANNOTATION
+from backupsync.runtime.file_status import is_dir, is_file
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import ProgramSpec
 from backupsync.spec.pods import has_program_volume, program_mount_in, value_at

@@ -8,7 +8,7 @@ import tarfile
 from typing import Any, Final, NamedTuple
 
 from backupsync.errors import BackupSyncError
-from backupsync.kube import names
+from backupsync.planner.kube import names
 from backupsync_client.cluster.project_upload.program_configmap import (
     MAX_BYTES,
     check_volume_name,

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
-from backupsync.file_status import is_file, is_symlink
+from backupsync.runtime.file_status import is_file, is_symlink
 
 _PIECE: Final = re.compile(r"(?<![^/])\*\*+/|\*+|\[[!^]?+\]?+(?:\[:\w+:\]|\\.|[^]\\])*+\]|\\?.")
 """Splits a glob into its pieces: `**/`, a run of `*`, a set in brackets, or a character with its escape."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_dir, is_file, is_symlink
+from backupsync.runtime.file_status import is_dir, is_file, is_symlink
 from backupsync.spec import ProgramSpec
 from backupsync_client.cluster.project_upload.project_scan import absolute
 

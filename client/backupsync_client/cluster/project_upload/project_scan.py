@@ -13,7 +13,7 @@ from typing import Final
 from pathspec import GitIgnoreSpec
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import is_dir, is_symlink
+from backupsync.runtime.file_status import is_dir, is_symlink
 from backupsync_client.cluster.passwords import has_password
 from backupsync_client.cluster.project_upload.project import ProjectFile
 from backupsync_client.cluster.project_upload.project_ignore import (

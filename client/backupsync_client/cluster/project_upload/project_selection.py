@@ -11,8 +11,8 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists, is_dir, is_file
-from backupsync.kube.names import PROGRAM_DIRECTORY
+from backupsync.planner.kube.names import PROGRAM_DIRECTORY
+from backupsync.runtime.file_status import exists, is_dir, is_file
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob, ProgramSpec
 from backupsync_client.cluster.project_upload import program_configmap

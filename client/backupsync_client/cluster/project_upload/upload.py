@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from backupsync import reasons
-from backupsync.kube import names, pod_status
+from backupsync.planner.kube import names, pod_status
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, with_retries
 from backupsync_client.cluster.deletion import request_deletion

@@ -7,15 +7,15 @@ from datetime import UTC, datetime
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.file_status import exists
-from backupsync.formatting import format_count
-from backupsync.kube.job_status import JobObservation, observed_status
-from backupsync.lifecycle.state.straggler_status import straggler_ranks
-from backupsync.lifecycle.types import JobStatus
+from backupsync.planner.kube.job_status import JobObservation, observed_status
+from backupsync.planner.lifecycle.state.straggler_status import straggler_ranks
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.stragglers import WorkerHealth
+from backupsync.runtime.file_status import exists
+from backupsync.runtime.formatting import format_count
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import defaults_of
 from backupsync.spec.job import KIND
-from backupsync.stragglers import WorkerHealth
 from backupsync_client import job_types
 from backupsync_client.job_details import JobDetails, LocalRun, Unattended
 from backupsync_client.local.events import Event, Snapshot

@@ -10,9 +10,9 @@ from typing import IO
 import msgspec
 
 from backupsync import reasons
-from backupsync.formatting import format_count
-from backupsync.kube.job_status import is_aggregator_silent
+from backupsync.planner.kube.job_status import is_aggregator_silent
 from backupsync.report.comparison import label_metrics
+from backupsync.runtime.formatting import format_count
 from backupsync_client.display import EVERY_SECONDS, Display, LiveDisplay, PlainDisplay
 from backupsync_client.formatting import (
     AGGREGATOR_SILENT_TEXT,

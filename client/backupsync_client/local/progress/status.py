@@ -7,9 +7,9 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.control_api import SHARD_LOST, AggregatorStatus
-from backupsync.formatting import shorten
-from backupsync.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.protocol.control_api import SHARD_LOST, AggregatorStatus
+from backupsync.runtime.formatting import shorten
 from backupsync.spec import BackupSyncJob
 from backupsync_client import status as status_text
 from backupsync_client.formatting import clock

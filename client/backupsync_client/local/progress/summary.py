@@ -9,15 +9,15 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync import reasons
+from backupsync.analysis.memory_needs import ContainerMemory
 from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL
 from backupsync.ddp.totals import describe_saving
-from backupsync.file_status import exists
-from backupsync.formatting import format_count, name_workers, percent
-from backupsync.lifecycle.types import JobStatus
-from backupsync.memory_needs import ContainerMemory
+from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.reasons import Remark
 from backupsync.report import Report, WorkerReport
 from backupsync.report.comparison import RECENT_LOSS, Result
+from backupsync.runtime.file_status import exists
+from backupsync.runtime.formatting import format_count, name_workers, percent
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.formatting import clock, count, format_metric, seconds

@@ -4,8 +4,8 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-from backupsync.lifecycle import plan
-from backupsync.lifecycle.types import (
+from backupsync.planner.lifecycle import plan
+from backupsync.planner.lifecycle.types import (
     EmitEvent,
     JobStatus,
     Observed,
@@ -15,7 +15,7 @@ from backupsync.lifecycle.types import (
     Start,
     Stop,
 )
-from backupsync.stragglers import Samples
+from backupsync.planner.stragglers import Samples
 from backupsync_client.simulate.cluster.ddp_training import DdpTraining
 from backupsync_client.simulate.cluster.job import Job
 from backupsync_client.simulate.cluster.scheduler import Cluster, Pod, Scheduler

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from msgspec import structs
 from typing_extensions import override
 
-from backupsync.control_api import Desired, SupervisorStatus
 from backupsync.ddp.supervisors import Supervisors
-from backupsync.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.protocol.control_api import Desired, SupervisorStatus
+from backupsync.protocol.wire import ddp_messages as wire
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import WireSpec
-from backupsync.wire import ddp_messages as wire
 from backupsync_client.simulate.cluster.job import Job
 from backupsync_client.simulate.cluster.scheduler import Pod
 from backupsync_client.simulate.cluster.training import Training

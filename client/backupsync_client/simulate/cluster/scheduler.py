@@ -11,8 +11,8 @@ from typing import Final
 from msgspec import Struct
 
 from backupsync import reasons
-from backupsync.lifecycle.types import Rejection, Replica, ReplicaId
-from backupsync.rejections import EXCEEDED_QUOTA
+from backupsync.planner.lifecycle.types import Rejection, Replica, ReplicaId
+from backupsync.planner.rejections import EXCEEDED_QUOTA
 
 SCALE_DOWN_SECONDS: Final = 600.0
 """How long an added node must be empty before it is removed, which is Cluster Autoscaler's default."""

@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from backupsync.analysis.mirrors import choose_mirrors
 from backupsync.checkpoints.background_write import LONGEST_DELAY_SECONDS
-from backupsync.mirrors import choose_mirrors
+from backupsync.planner.stragglers import Samples
 from backupsync.spec import WireSpec
-from backupsync.stragglers import Samples
 from backupsync_client.simulate.cluster.backend import Backend
 from backupsync_client.simulate.cluster.job import Job
 from backupsync_client.simulate.cluster.scheduler import Cluster, Node

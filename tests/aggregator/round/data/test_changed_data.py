@@ -5,8 +5,8 @@ import random
 import pytest
 from message_facts import mentions
 
+from backupsync.protocol.wire.messages import DataShard, StreamStart
 from backupsync.trace import Noticed
-from backupsync.wire.messages import DataShard, StreamStart
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import AssignTicket, Finish
 

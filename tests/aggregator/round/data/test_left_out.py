@@ -3,7 +3,7 @@
 import pytest
 from message_facts import mentions
 
-from backupsync.wire.messages import SKIPPED_BATCH
+from backupsync.protocol.wire.messages import SKIPPED_BATCH
 from backupsync_aggregator.round import Origin, events
 
 from ..round_dsl import Job, member

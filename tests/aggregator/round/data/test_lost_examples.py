@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 
+from backupsync.protocol.wire.messages import SHORT_BATCH, SKIPPED_BATCH
 from backupsync.trace import Gradient, LeftOut
-from backupsync.wire.messages import SHORT_BATCH, SKIPPED_BATCH
 from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.effects import Finish
 

@@ -6,8 +6,8 @@ from itertools import pairwise
 
 import pytest
 
-from backupsync.batch_ranges import BatchRange
-from backupsync.wire.messages import DataShard
+from backupsync.protocol.batch_ranges import BatchRange
+from backupsync.protocol.wire.messages import DataShard
 from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.features.balancing.sized_tickets import SizedTickets

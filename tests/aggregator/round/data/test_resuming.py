@@ -6,8 +6,8 @@ import pytest
 from message_facts import mentions
 from msgspec import UNSET
 
+from backupsync.protocol.wire.messages import Timing
 from backupsync.trace import Noticed, Regrouped
-from backupsync.wire.messages import Timing
 from backupsync_aggregator.round import MemberId, Origin, events
 from backupsync_aggregator.round.data.data_position import Batching
 from backupsync_worker.data.batches import Batches

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
+from backupsync.protocol.wire.messages import Reason
 from backupsync.trace import Iteration
-from backupsync.wire.messages import Reason
 from backupsync_aggregator.round import MemberId, events
 from backupsync_aggregator.round.effects import SendOutcome
 

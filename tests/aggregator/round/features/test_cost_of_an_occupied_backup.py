@@ -4,9 +4,9 @@ import random
 
 import pytest
 
+from backupsync.analysis.waiting.parameter_server import GradientWaits
+from backupsync.analysis.waiting.totals import WaitingTotals
 from backupsync.trace import Line
-from backupsync.waiting.parameter_server import GradientWaits
-from backupsync.waiting.totals import WaitingTotals
 
 from ..round_dsl import Job
 from .timed_workers import Step, run

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from backupsync.protocol.wire.messages import Timing
 from backupsync.trace import Iteration
-from backupsync.wire.messages import Timing
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import AssignTicket
 

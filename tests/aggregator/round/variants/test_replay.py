@@ -4,8 +4,8 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 
+from backupsync.protocol.wire.messages import Commit, Timing
 from backupsync.trace import Ended, Gradient, Iteration
-from backupsync.wire.messages import Commit, Timing
 from backupsync_aggregator.round import MemberId, ReplayRound, events
 from backupsync_aggregator.round.effects import Apply, AssignTicket, Dismiss, Finish, Record
 

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from backupsync import reasons
 from backupsync.inject import Profile
+from backupsync.protocol.wire.messages import Commit, Outcome
 from backupsync.trace import Ended, Evaluation, Gradient, Iteration, Noticed
-from backupsync.wire.messages import Commit, Outcome
 from backupsync_aggregator.round import MemberId, Origin, VirtualRound, effects, events
 
 from ..round_dsl import Effects, spec_of

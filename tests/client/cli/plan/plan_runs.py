@@ -7,14 +7,14 @@ from msgspec import structs
 from sample_runs.trace_lines import header
 from typer.testing import CliRunner
 
-from backupsync.metrics.window_builder import WindowBuilder
+from backupsync.analysis.metrics.window_builder import WindowBuilder
+from backupsync.analysis.waiting.parameter_server import GradientWaits
 from backupsync.spec.overrides import Overrides
 from backupsync.trace import Gradient, Iteration, TraceWriter, Traffic
-from backupsync.waiting.parameter_server import GradientWaits
 from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_client.cli.app import app
 from backupsync_client.cli.validation import read_job
-from tests.backupsync.waiting.test_parameter_server import Job
+from tests.backupsync.analysis.waiting.test_parameter_server import Job
 
 MANIFEST = {
     "apiVersion": "backupsync.dev/v1alpha1",

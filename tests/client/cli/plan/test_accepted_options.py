@@ -12,7 +12,7 @@ from hypothesis_examples import examples
 from msgspec import structs
 from typer.testing import CliRunner
 
-from backupsync.kube.cluster_backend import expected_job
+from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.report.advisor_inputs import read_trace_stats
 from backupsync.spec import BackupSyncJob, Mode
 from backupsync.spec.overrides import Overrides

@@ -3,7 +3,7 @@
 from message_facts import mentions
 from msgspec import structs
 
-from backupsync.gradient_noise import NoiseSample
+from backupsync.analysis.gradient_noise import NoiseSample
 from backupsync.trace import Gradient, Iteration
 
 from .plan_runs import call

@@ -16,7 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader
 from torch.utils.weak import WeakIdKeyDictionary
 
 from backupsync import reasons
-from backupsync.balancing import GUIDE, Limits
+from backupsync.analysis.balancing import GUIDE, Limits
 from backupsync.errors import BackupSyncError
 from backupsync.reasons import Remark
 from backupsync_worker.ddp.balancing.balancer import Balancer, TrainedBatch

@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 import torch.distributed as dist
 
 from backupsync import reasons
-from backupsync.balancing import Limits, Measurement, Worker, rebalance
+from backupsync.analysis.balancing import Limits, Measurement, Worker, rebalance
 from backupsync.errors import BackupSyncError
+from backupsync.protocol.wire.ddp_messages import Done
 from backupsync.reasons import Remark
-from backupsync.wire.ddp_messages import Done
 from backupsync_worker.ddp.reporter import Reporter
 
 _REPORTED: Final = 4

@@ -21,7 +21,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from backupsync.balancing import GUIDE
+from backupsync.analysis.balancing import GUIDE
 from backupsync.errors import BackupSyncError
 
 _SAMPLER_LOSS: Final = (

@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.working_directory import FILES_WAIT_SECONDS
 from backupsync_worker.ddp.gathering.transfer import Peer
 from backupsync_worker.ddp.gathering.working_files import Offer, WorkingFiles

@@ -17,9 +17,9 @@ from typing import Final
 import msgspec
 from msgspec import structs
 
-from backupsync.formatting import format_count
+from backupsync.protocol.wire.auth import derive_key
+from backupsync.runtime.formatting import format_count
 from backupsync.runtime.working_directory import collision_directory
-from backupsync.wire.auth import derive_key
 from backupsync_worker.ddp.gathering.working_files import Entry, Offer, WorkingFiles
 
 _CHUNK_BYTES: Final = 1 << 20

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from backupsync.file_status import is_dir, is_symlink
+from backupsync.runtime.file_status import is_dir, is_symlink
 from backupsync.runtime.working_directory import OWN_DIRECTORY, collision_directory
 
 _NOT_COPIED: Final = frozenset({OWN_DIRECTORY, "__pycache__"})

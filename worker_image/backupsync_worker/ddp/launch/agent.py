@@ -21,9 +21,9 @@ from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, W
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs
 
-from backupsync.control_api import BLOCKED_GRACE_SECONDS
 from backupsync.ddp.grace_period import step_wait_seconds
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.control_api import BLOCKED_GRACE_SECONDS
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import (
     LOST_PEER,

@@ -18,10 +18,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.wire.ddp_messages import AgentProof, Heartbeat, Position, RankProof
 from backupsync.runtime.crash_output import parse_frames
 from backupsync.spec import JobSpec
-from backupsync.wire.ddp_messages import AgentProof, Heartbeat, Position, RankProof
 from backupsync_worker.ddp.connection import Connection, Credentials
 from backupsync_worker.ddp.measurement.heartbeat import position_of
 from backupsync_worker.runtime.stacks import Frame

@@ -18,10 +18,10 @@ from typing import Final
 import msgspec
 from setproctitle import setproctitle
 
-from backupsync.file_status import is_file
-from backupsync.launch_config import OBSERVE_VARIABLE, WORKER_VARIABLE, WorkerLaunch
+from backupsync.protocol.launch_config import OBSERVE_VARIABLE, WORKER_VARIABLE, WorkerLaunch
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, Exit
+from backupsync.runtime.file_status import is_file
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.runtime.working_directory import has_own_version
 from backupsync.spec import JobSpec, ProgramSpec

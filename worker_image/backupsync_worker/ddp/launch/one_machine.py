@@ -14,7 +14,7 @@ from backupsync_startup.import_callbacks import after_import
 from msgspec import UNSET
 
 from backupsync import reasons
-from backupsync.launch_config import WorkerLaunch, same_rank_remedy
+from backupsync.protocol.launch_config import WorkerLaunch, same_rank_remedy
 from backupsync.reasons import Remark
 from backupsync.runtime.patches import Function, Patch, around
 

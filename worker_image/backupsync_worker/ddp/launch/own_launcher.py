@@ -26,12 +26,12 @@ import msgspec
 from backupsync.ddp import standalone
 from backupsync.ddp.findings import SAME_RANK_REMEDY
 from backupsync.errors import BackupSyncError
-from backupsync.file_status import exists
-from backupsync.launch_config import NODE_VARIABLE, OBSERVE_VARIABLE
+from backupsync.protocol.launch_config import NODE_VARIABLE, OBSERVE_VARIABLE
+from backupsync.protocol.wire.ddp_messages import Heartbeat
 from backupsync.runtime.exit_codes import Exit
+from backupsync.runtime.file_status import exists
 from backupsync.runtime.tested_torch import untested_torch_warning
 from backupsync.spec import SkipPolicy
-from backupsync.wire.ddp_messages import Heartbeat
 from backupsync_worker.ddp.connection import Credentials, say
 from backupsync_worker.ddp.start import USE_DDP, Rank, launcher_rank
 

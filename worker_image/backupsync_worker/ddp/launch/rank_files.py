@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from backupsync.errors import ProgramError
-from backupsync.file_status import exists
 from backupsync.runtime.crash_output import parse_frames, strip_native_details, summarize_crash
 from backupsync.runtime.exit_codes import Exit, killed_by
+from backupsync.runtime.file_status import exists
 from backupsync.runtime.program_digests import is_user_file
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure, parse_rank_failure
 from backupsync_worker.ddp.stopping.stop_files import StopFiles

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from backupsync.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.working_directory import saved_output_paths
 
 _FIRST_WORKER_BYTES: Final = 8 << 20

@@ -20,16 +20,16 @@ from typing import Final, NoReturn
 from msgspec import structs
 from setproctitle import setproctitle
 
-from backupsync.control_api import SUPERVISOR_WAIT_SECONDS
-from backupsync.launch_config import RENDEZVOUS_PORTS, WorkerLaunch
+from backupsync.protocol.control_api import SUPERVISOR_WAIT_SECONDS
+from backupsync.protocol.launch_config import RENDEZVOUS_PORTS, WorkerLaunch
+from backupsync.protocol.silence import SilenceTimer
+from backupsync.protocol.wire import ddp_messages as wire
 from backupsync.runtime import logs, termination_message
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.oom_counter import oom_kills
 from backupsync.runtime.process import adopt_orphans
 from backupsync.runtime.working_directory import NEW_ATTEMPT
-from backupsync.silence import SilenceTimer
 from backupsync.spec import JobSpec
-from backupsync.wire import ddp_messages as wire
 from backupsync_worker.ddp.connection import Connection
 from backupsync_worker.ddp.launch.agent_link import worker_credentials
 from backupsync_worker.ddp.launch.leftovers import kill_processes

@@ -12,9 +12,9 @@ from typing import Final
 from msgspec import structs
 
 from backupsync import reasons
+from backupsync.protocol.silence import SilenceTimer
+from backupsync.protocol.wire.ddp_messages import IDLE_SECONDS, Heartbeat, Position
 from backupsync.reasons import Remark
-from backupsync.silence import SilenceTimer
-from backupsync.wire.ddp_messages import IDLE_SECONDS, Heartbeat, Position
 from backupsync_worker.ddp.measurement.flight_recorder import (
     FlightRecorder,
     Recording,

@@ -11,7 +11,7 @@ from typing import Literal
 
 from msgspec import structs
 
-from backupsync.wire.ddp_messages import Done
+from backupsync.protocol.wire.ddp_messages import Done
 from backupsync_worker.ddp.measurement.loading_times import LoadingTimes
 from backupsync_worker.ddp.measurement.progress import Progress
 from backupsync_worker.runtime.stacks import Frame, user_line

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from backupsync.wire.ddp_messages import Counts
+from backupsync.protocol.wire.ddp_messages import Counts
 
 
 class Progress:

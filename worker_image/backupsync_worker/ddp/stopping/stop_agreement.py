@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from backupsync.wire.ddp_messages import StopAfterStep
+from backupsync.protocol.wire.ddp_messages import StopAfterStep
 from backupsync_worker.ddp.stopping.stop_files import Proposal, Request, StopFiles
 
 OPTIONAL_SIGNAL = signal.SIGTERM

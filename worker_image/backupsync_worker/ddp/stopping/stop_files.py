@@ -15,8 +15,8 @@ from typing import TypeVar
 
 import msgspec
 
-from backupsync.file_status import exists
-from backupsync.wire.ddp_messages import StopAfterStep
+from backupsync.protocol.wire.ddp_messages import StopAfterStep
+from backupsync.runtime.file_status import exists
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from backupsync.file_status import exists
+from backupsync.runtime.file_status import exists
 
 
 class Copies:

@@ -23,12 +23,12 @@ import msgspec
 
 from backupsync import reasons
 from backupsync.errors import ProgramError
-from backupsync.file_status import is_dir, is_file
+from backupsync.protocol.wire.messages import MAX_PROGRAM_FILES
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import OTHER_PROGRAM
+from backupsync.runtime.file_status import is_dir, is_file
 from backupsync.runtime.import_path import forget_shadowed_modules, resolve_links
 from backupsync.runtime.program_digests import ProgramFiles, is_user_file
-from backupsync.wire.messages import MAX_PROGRAM_FILES
 from backupsync_worker.runtime.own_version.copies import Copies
 from backupsync_worker.runtime.own_version.imports import import_own_versions, run_own_script
 

@@ -9,7 +9,7 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-from backupsync.wire.messages import Commit
+from backupsync.protocol.wire.messages import Commit
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.workers.worker_state import WorkerState
 

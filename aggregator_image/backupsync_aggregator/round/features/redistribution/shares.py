@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
-from backupsync.batch_ranges import ExampleRanges
+from backupsync.protocol.batch_ranges import ExampleRanges
 
 
 class Piece(NamedTuple):

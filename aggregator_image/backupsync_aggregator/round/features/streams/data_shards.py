@@ -8,9 +8,9 @@ from collections import Counter
 from typing import Final
 
 from backupsync import reasons
-from backupsync.formatting import format_count
+from backupsync.protocol.wire.messages import Mobility
+from backupsync.runtime.formatting import format_count
 from backupsync.spec import StragglerMode
-from backupsync.wire.messages import Mobility
 from backupsync_aggregator.round.effects import tickets_in
 from backupsync_aggregator.round.features.states import DataShardsState
 from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions

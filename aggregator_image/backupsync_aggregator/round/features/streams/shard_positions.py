@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Self
 
-from backupsync.wire.messages import DataShard, DataShardBatch
+from backupsync.protocol.wire.messages import DataShard, DataShardBatch
 from backupsync_aggregator.round.features.streams.stream_states import SavedShard, SavedStream, StateHistory
 
 

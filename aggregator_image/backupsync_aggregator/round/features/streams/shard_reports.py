@@ -1,7 +1,7 @@
 """Takes what workers report about their data shards: their states, their ends and whether they can move."""
 
+from backupsync.protocol.wire.messages import Commit, DataShard, DataShardBatch
 from backupsync.trace import INEXACT_HANDOVER_EVENT
-from backupsync.wire.messages import Commit, DataShard, DataShardBatch
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.features.states import DataShardsState
 from backupsync_aggregator.round.features.streams import data_shards

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from itertools import islice
 
+from backupsync.protocol.wire.messages import DataShard, DataShardBatch, DataShardReads
 from backupsync.trace import HANDOVER_EVENT
-from backupsync.wire.messages import DataShard, DataShardBatch, DataShardReads
 from backupsync_aggregator.round.features.states import DataShardsState
 from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions
 from backupsync_aggregator.round.state import State

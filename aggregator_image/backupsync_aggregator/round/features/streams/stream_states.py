@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from backupsync import reasons
-from backupsync.wire.stream_start import DIGEST_BYTES, SAVED_EXAMPLES, is_other_start
+from backupsync.protocol.wire.stream_start import DIGEST_BYTES, SAVED_EXAMPLES, is_other_start
 from backupsync_aggregator.round.events import StreamStarted
 
 ESTIMATED_POSITIONS: Final = reasons.Remark(

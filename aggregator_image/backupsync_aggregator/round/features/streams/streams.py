@@ -5,8 +5,8 @@ from itertools import chain
 from typing import Final
 
 from backupsync import reasons
-from backupsync.wire.messages import DataShard, Ending, StreamStart
-from backupsync.wire.stream_start import is_other_order, overlap
+from backupsync.protocol.wire.messages import DataShard, Ending, StreamStart
+from backupsync.protocol.wire.stream_start import is_other_order, overlap
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.features.states import StreamPosition, StreamsState

@@ -7,9 +7,9 @@ from itertools import count
 import pytest
 from message_facts import mentions
 
-from backupsync.batch_ranges import INDICES, MAX_BATCH_SIZE, BatchRange
+from backupsync.protocol.batch_ranges import INDICES, MAX_BATCH_SIZE, BatchRange
+from backupsync.protocol.wire.messages import Timing
 from backupsync.trace import Gradient, Iteration, Noticed
-from backupsync.wire.messages import Timing
 from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.features.balancing.sized_tickets import SizedTickets

@@ -5,8 +5,8 @@ import random
 import pytest
 from message_facts import mentions
 
+from backupsync.protocol.wire.messages import SHORT_BATCH
 from backupsync.trace import LeftOut
-from backupsync.wire.messages import SHORT_BATCH
 from backupsync_aggregator.round import events
 
 from ...data.test_resuming import Resumable

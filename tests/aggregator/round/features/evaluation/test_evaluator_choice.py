@@ -7,8 +7,8 @@ from itertools import count
 
 import pytest
 
+from backupsync.protocol.wire.messages import Timing
 from backupsync.trace import Evaluation, Iteration
-from backupsync.wire.messages import Timing
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import AbortEvaluation, AssignTicket, Evaluate, NotifyStale
 

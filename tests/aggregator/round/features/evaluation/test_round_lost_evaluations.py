@@ -3,7 +3,7 @@
 import pytest
 from message_facts import mentions
 
-from backupsync.run_warnings import RunCounters
+from backupsync.analysis.run_warnings import RunCounters
 from backupsync.trace import Evaluation, Noticed
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import Evaluate, Finish

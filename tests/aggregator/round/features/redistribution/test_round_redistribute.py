@@ -9,11 +9,11 @@ from hypothesis_examples import examples
 from message_facts import mentions
 from msgspec import UNSET
 
-from backupsync.batch_ranges import BatchRange
-from backupsync.metrics.window_builder import WindowBuilder
+from backupsync.analysis.metrics.window_builder import WindowBuilder
+from backupsync.analysis.waiting.parameter_server import GradientWaits
+from backupsync.protocol.batch_ranges import BatchRange
+from backupsync.protocol.wire.messages import Timing
 from backupsync.trace import Gradient, Iteration, LeftOut, Noticed
-from backupsync.waiting.parameter_server import GradientWaits
-from backupsync.wire.messages import Timing
 from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.data.data_position import Batching
 from backupsync_aggregator.round.effects import Apply, AssignTicket, Record

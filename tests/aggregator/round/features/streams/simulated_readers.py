@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import count
 
+from backupsync.protocol.wire.messages import DataShard, DataShardBatch, Timing
 from backupsync.trace import HANDOVER_EVENT, INEXACT_HANDOVER_EVENT, Membership, Noticed
-from backupsync.wire.messages import DataShard, DataShardBatch, Timing
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import Apply, AssignTicket, Record
 

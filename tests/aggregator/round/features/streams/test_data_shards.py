@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from message_facts import mentions
 
+from backupsync.protocol.wire.messages import SKIPPED_BATCH, DataShard
 from backupsync.trace import HANDOVER_EVENT, INEXACT_HANDOVER_EVENT, Membership, Noticed
-from backupsync.wire.messages import SKIPPED_BATCH, DataShard
 from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.features.streams.shard_readers import ABSENCE_SECONDS
 from backupsync_aggregator.round.features.streams.stream_states import (

@@ -2,8 +2,8 @@
 
 import pytest
 
+from backupsync.protocol.wire.messages import SKIPPED_BATCH
 from backupsync.trace import Membership, Noticed
-from backupsync.wire.messages import SKIPPED_BATCH
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.features.streams.stream_states import (

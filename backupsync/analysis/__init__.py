@@ -1,0 +1,1 @@
+"""Turns what a job has measured into findings, metrics and advice."""

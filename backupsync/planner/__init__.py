@@ -1,0 +1,1 @@
+"""Decides which processes or pods a job starts, stops and replaces. The operator and local runs share it."""
