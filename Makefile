@@ -141,10 +141,10 @@ paper-quick: ## Like make paper, with fewer points, shorter runs and no tuning
 	@$(MAKE) --no-print-directory paper ARGS='--quick $(ARGS)'
 
 docs: setup ## Regenerate the CRD, reference pages, dashboards and the programs in the example manifests
-	$(BIN)/python -m backupsync.reference.formats
-	$(BIN)/python -m backupsync.reference.features
-	$(BIN)/python -m backupsync.reference.reasons
-	$(BIN)/python -m backupsync_client.cli.reference
+	$(BIN)/python -m reference_pages.formats
+	$(BIN)/python -m reference_pages.features
+	$(BIN)/python -m reference_pages.reasons
+	$(BIN)/python -m reference_pages.client
 	$(BIN)/python -m release chart-version
 	$(BIN)/python charts/crd.py
 	$(BIN)/python charts/readme.py

@@ -80,6 +80,7 @@ TESTS_BY_PATH: Final = {
         "e2e/test_shared_data.py e2e/test_short_forms.py e2e/test_project.py e2e/test_shard* "
         "e2e/test_program_optimizer.py"
     ),
+    "reference_pages/": "tests/docs/ tests/*/test_reference_pages.py tests/client/cli/test_docstring_*",
     "release/": "tests/release/ e2e/test_release.py",
     "testplan/": "tests/testplan/",
     "website/": "tests/docs/test_site.py",

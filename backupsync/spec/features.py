@@ -7,7 +7,7 @@ It has three parts:
 3. The fields that a DDP job leaves to its script.
 
 The manifest's models refuse what the table refuses. `charts/crd_rules.py` generates the CRD's rules from it,
-`backupsync/reference/features.py` the manual's matrix, and `suggestions.py` asks it before a field is
+`reference_pages/features.py` the manual's matrix, and `suggestions.py` asks it before a field is
 recommended. Rules that calculate, such as that one number must divide another, are validators of the models
 instead.
 """

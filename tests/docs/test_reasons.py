@@ -11,7 +11,7 @@ from pathlib import Path
 
 from backupsync import reasons
 from backupsync.reasons import groups
-from backupsync.reference import reasons as reference
+from reference_pages import reasons as reference
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("backupsync", "client", "operator", "aggregator_image", "worker_image")

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from feature_jobs import document_with, is_valid
 
-from backupsync.reference import features as reference
 from backupsync.spec import features
 from backupsync.spec.manifest import ManifestError, check_manifest
+from reference_pages import features as reference
 
 
 def test_the_committed_page_is_up_to_date():

@@ -1,6 +1,6 @@
 """Google-style docstrings become Markdown in the reference pages."""
 
-from backupsync_client.cli import reference
+from reference_pages import client as reference
 
 SOURCE = '''
 def wait(name, *, timeout=None):

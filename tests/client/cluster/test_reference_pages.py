@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import backupsync
-from backupsync_client.cli import reference
+from reference_pages import client as reference
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
@@ -31,7 +31,7 @@ disallow_any_expr = True
 @pytest.mark.parametrize("name", sorted(reference.pages()))
 def test_a_page_is_up_to_date(name):
     committed = (DOCS / "reference" / name).read_text(encoding="utf-8")
-    assert committed == reference.pages()[name], "regenerate it: python -m backupsync_client.cli.reference"
+    assert committed == reference.pages()[name], "regenerate it: python -m reference_pages.client"
 
 
 def test_the_program_api_describes_every_exported_name():

@@ -1,6 +1,6 @@
 """Generates the reference pages for manifest, profile, trace and report from their models.
 
-Run `python -m backupsync.reference.formats`. A test fails when a committed page is out of date.
+Run `python -m reference_pages.formats`. A test fails when a committed page is out of date.
 """
 
 import ast
@@ -108,7 +108,7 @@ def struct_sections(module: ModuleType, *, defaults: bool = True) -> Iterator[st
 
 
 def _page(head: str, sections: Iterator[str]) -> str:
-    banner = "<!-- Made by `python -m backupsync.reference.formats`; do not edit. -->\n\n"
+    banner = "<!-- Made by `python -m reference_pages.formats`; do not edit. -->\n\n"
     return banner + head.strip() + "\n\n" + "\n".join(sections)
 
 

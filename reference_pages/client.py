@@ -14,7 +14,6 @@ from typing import Any, Final
 import typer.main
 
 from backupsync.protocol import status_fields
-from backupsync.reference.formats import struct_sections
 from backupsync.runtime.markdown import markdown_table
 from backupsync_client import job_types
 from backupsync_client.cli.app import app
@@ -22,11 +21,12 @@ from backupsync_client.cli.help import default_of, spelling
 from backupsync_client.cli.options import PANEL
 from backupsync_client.cluster import client, errors, types
 from backupsync_client.python_api import api
+from reference_pages.formats import struct_sections
 
 _SECTION: Final = re.compile(
     r"^(Args|Attributes|Returns|Yields|Raises|Examples?|Note):\n((?:(?: +.*)?\n)+)", re.MULTILINE
 )
-_GENERATED: Final = "<!-- Made by `python -m backupsync_client.cli.reference`; do not edit. -->\n\n"
+_GENERATED: Final = "<!-- Made by `python -m reference_pages.client`; do not edit. -->\n\n"
 _CLI: Final = """# The command line
 
 ## Where a command works

@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from backupsync.reference import formats as reference
+from reference_pages import formats as reference
 
-PAGES = Path(__file__).parents[3] / "docs" / "reference"
+PAGES = Path(__file__).parents[2] / "docs" / "reference"
 
 
 @pytest.mark.parametrize("name", reference.pages())
 def test_the_committed_page_is_up_to_date(name):
     committed = (PAGES / name).read_text(encoding="utf-8")
-    assert committed == reference.pages()[name], "run `python -m backupsync.reference.formats`"
+    assert committed == reference.pages()[name], "run `python -m reference_pages.formats`"
 
 
 @pytest.mark.parametrize("name", ["manifest.md", "profile.md"])

@@ -13,7 +13,7 @@ from backupsync.runtime.markdown import markdown_table
 
 PAGE: Final = Path("docs/reference/reasons.md")
 _HEAD: Final = """\
-<!-- Made by `python -m backupsync.reference.reasons`; do not edit. -->
+<!-- Made by `python -m reference_pages.reasons`; do not edit. -->
 
 # Reasons
 

@@ -56,15 +56,13 @@ MAIN_FEATURES: Final = (
     MainFeature("Several processes", features.SEVERAL_PROCESSES, 2, "advanced/gpus.md"),
 )
 _HEAD: Final = """\
-<!-- Made by `python -m backupsync.reference.features`; do not edit. -->
+<!-- Made by `python -m reference_pages.features`; do not edit. -->
 
 # Rules for combining features
 
 `backupsync validate` and the API server refuse a manifest that breaks one of these rules.
 [The matrix](../README.md#which-features-combine) shows their result for the main features."""
-_MATRIX_START: Final = (
-    "<!-- The matrix is made by `python -m backupsync.reference.features`; do not edit it. -->"
-)
+_MATRIX_START: Final = "<!-- The matrix is made by `python -m reference_pages.features`; do not edit it. -->"
 _MATRIX_END: Final = "<!-- End of the matrix. -->"
 
 

@@ -1,0 +1,1 @@
+"""Generates the pages of `docs/reference/` that follow from the source. `make docs` runs its modules."""
