@@ -3,7 +3,7 @@
 import datetime
 import hashlib
 
-from backupsync_worker.data.state_encoding import example_bytes
+from backupsync_worker.data.streams.state_encoding import example_bytes
 
 
 def test_a_pickled_example_has_the_hash_that_python_3_11_stored():

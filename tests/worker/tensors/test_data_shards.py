@@ -19,8 +19,8 @@ from backupsync.protocol.wire.messages import (
     StreamState,
 )
 from backupsync.spec.training import LoaderSpec
-from backupsync_worker.data import stream_cache, stream_snapshots
 from backupsync_worker.data.batches import Batches
+from backupsync_worker.data.streams import stream_cache, stream_snapshots
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import seed_everything
 

@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 import torch
 
-from backupsync_worker.data import stream_cache
-from backupsync_worker.data.stream_cache import BatchCache, StreamExamples, size_of
+from backupsync_worker.data.streams import stream_cache
+from backupsync_worker.data.streams.stream_cache import BatchCache, StreamExamples, size_of
 
 LIMIT = 8 << 20
 MEASURE = f"""
 import json, os
 import numpy as np, psutil, torch
-from backupsync_worker.data import stream_cache
+from backupsync_worker.data.streams import stream_cache
 
 stream_cache.CACHE_BYTES = {LIMIT}
 ROWS = {{

@@ -14,8 +14,8 @@ from torch.utils.data import IterableDataset
 from backupsync.errors import ProgramError
 from backupsync.protocol.wire.messages import StreamStart, StreamState
 from backupsync.spec.training import LoaderSpec
-from backupsync_worker.data import clock_seeds, stream_start
 from backupsync_worker.data.fingerprints import fingerprint
+from backupsync_worker.data.streams import clock_seeds, stream_start
 
 from .test_stream_states import LENGTH, Permuted, Rows, Worker
 

@@ -15,7 +15,7 @@ import pytest
 import torch
 from torch.utils.data import IterableDataset
 
-from backupsync_worker.data import clock_seeds
+from backupsync_worker.data.streams import clock_seeds
 from backupsync_worker.tensors import kept_generators
 
 from .test_stream_start import Numbers, start_of, without_the_modules_of_other_tests  # noqa: F401

@@ -26,10 +26,10 @@ from backupsync.protocol.wire.messages import (
     StreamState,
 )
 from backupsync.spec.training import LoaderSpec
-from backupsync_worker.data import stream_cache, stream_reader, stream_snapshots
 from backupsync_worker.data.batches import Batches, EndOfData
-from backupsync_worker.data.state_encoding import decode_state, encode_state
-from backupsync_worker.data.stream_snapshots import Snapshot
+from backupsync_worker.data.streams import stream_cache, stream_reader, stream_snapshots
+from backupsync_worker.data.streams.state_encoding import decode_state, encode_state
+from backupsync_worker.data.streams.stream_snapshots import Snapshot
 
 BATCH = 16
 LENGTH = 50 * BATCH
@@ -380,7 +380,7 @@ def test_a_slow_restore_counts_as_progress(monkeypatch):
     first = Worker(Rows())
     first.read(0)
     monkeypatch.setattr(stream_reader, "PROGRESS_SECONDS", 0.001)
-    monkeypatch.setattr("backupsync_worker.data.stream_progress._SEEK_FACTOR", float("inf"))
+    monkeypatch.setattr("backupsync_worker.data.streams.stream_progress._SEEK_FACTOR", float("inf"))
     has_progressed = threading.Event()
 
     class Seeking(Rows):

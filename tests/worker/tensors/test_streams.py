@@ -11,8 +11,8 @@ from torch.utils.data import ChainDataset, IterableDataset
 
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
-from backupsync_worker.data import stream_cache, stream_reader
 from backupsync_worker.data.batches import Batches, EndOfData
+from backupsync_worker.data.streams import stream_cache, stream_reader
 
 
 class Counting(IterableDataset):

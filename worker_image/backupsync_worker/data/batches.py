@@ -46,12 +46,12 @@ from backupsync_worker.data.readers import (
     has_own_getitems,
     length_of,
 )
-from backupsync_worker.data.sharded_stream import ShardedStream
 from backupsync_worker.data.short_batch import ShortBatch
-from backupsync_worker.data.stream_opening import open_stream
-from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
-from backupsync_worker.data.stream_reader import StreamReader
-from backupsync_worker.data.stream_start import OTHER_START_OR_RANDOM, hash_changing_seeds
+from backupsync_worker.data.streams.sharded_stream import ShardedStream
+from backupsync_worker.data.streams.stream_opening import open_stream
+from backupsync_worker.data.streams.stream_progress import JobLink, StreamMessage, StreamProgress
+from backupsync_worker.data.streams.stream_reader import StreamReader
+from backupsync_worker.data.streams.stream_start import OTHER_START_OR_RANDOM, hash_changing_seeds
 from backupsync_worker.data.worker_info import explain_missing_worker_info
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.device import pinned, to_device

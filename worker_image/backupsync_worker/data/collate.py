@@ -13,8 +13,8 @@ from torch.utils.data._utils.collate import default_collate_fn_map
 from backupsync.errors import ProgramError
 from backupsync_worker.data.example_copies import copy_example
 from backupsync_worker.data.readers import Fetched
-from backupsync_worker.data.stream_cache import StreamExamples
-from backupsync_worker.data.stream_sampler import StreamSample
+from backupsync_worker.data.streams.stream_cache import StreamExamples
+from backupsync_worker.data.streams.stream_sampler import StreamSample
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import seeded_collate
 

@@ -17,7 +17,7 @@ from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_c
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
 from backupsync_worker.data.loader_pool import LoaderPool
 from backupsync_worker.data.readers import MapReader, ReadTwice
-from backupsync_worker.data.stream_sampler import TIME_PER_HASH, StreamSample
+from backupsync_worker.data.streams.stream_sampler import TIME_PER_HASH, StreamSample
 from backupsync_worker.runtime.local_rank import LocalRank
 
 FIRST_BATCHES: Final = MIN_REPEATS + 1

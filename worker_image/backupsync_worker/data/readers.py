@@ -17,7 +17,7 @@ from backupsync_worker.data.dataloader_advice import dataloader_advice
 from backupsync_worker.data.dataset_copy import read_copy
 from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.fingerprints import fingerprint
-from backupsync_worker.data.hugging_face import node_split
+from backupsync_worker.data.streams.hugging_face import node_split
 from backupsync_worker.tensors.generator_states import generator_state
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything, seeded_read

@@ -41,8 +41,8 @@ from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.data.length_groups import Lengths, LengthsOf, digest_of, read_lengths
 from backupsync_worker.data.readers import UNREADABLE_INDEX, Reading
 from backupsync_worker.data.short_batch import UNRELATED_TO_SIZE, ShortBatch
-from backupsync_worker.data.stream_progress import StreamMessage
-from backupsync_worker.data.stream_reader import ENDLESS
+from backupsync_worker.data.streams.stream_progress import StreamMessage
+from backupsync_worker.data.streams.stream_reader import ENDLESS
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.runtime.debugging import DEBUGGING
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS

@@ -14,12 +14,12 @@ from torch.utils.data import IterableDataset
 from backupsync import reasons
 from backupsync.protocol.wire.messages import StartExtent
 from backupsync.protocol.wire.stream_start import COMPARED_EXAMPLES, DIGEST_BYTES, SAVED_EXAMPLES
-from backupsync_worker.data.clock_seeds import program_reduces_clock
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.module_settings import variables_read_by
-from backupsync_worker.data.stream_cache import StreamExamples
-from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
-from backupsync_worker.data.stream_restore import copy_of_stream
+from backupsync_worker.data.streams.clock_seeds import program_reduces_clock
+from backupsync_worker.data.streams.stream_cache import StreamExamples
+from backupsync_worker.data.streams.stream_cursor import Cursor, StreamBatching
+from backupsync_worker.data.streams.stream_restore import copy_of_stream
 from backupsync_worker.tensors.generator_search import is_generator
 from backupsync_worker.tensors.generator_states import state_digest
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS, seed_of

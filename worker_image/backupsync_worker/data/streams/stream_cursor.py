@@ -14,10 +14,10 @@ from msgspec import Struct
 
 from backupsync.runtime.signatures import signature_of
 from backupsync_worker.data.example_copies import isolate
-from backupsync_worker.data.hugging_face_threads import HuggingFaceThreads
-from backupsync_worker.data.stream_cache import StreamExamples
-from backupsync_worker.data.stream_seeds import StreamSeeds
-from backupsync_worker.data.webdataset_seeds import WebDatasetSeeds
+from backupsync_worker.data.streams.hugging_face_threads import HuggingFaceThreads
+from backupsync_worker.data.streams.stream_cache import StreamExamples
+from backupsync_worker.data.streams.stream_seeds import StreamSeeds
+from backupsync_worker.data.streams.webdataset_seeds import WebDatasetSeeds
 from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.generator_states import move_generator, state_digest
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS

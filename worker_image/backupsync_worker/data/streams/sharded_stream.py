@@ -22,9 +22,15 @@ from backupsync.protocol.wire.messages import (
 )
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.readers import ShardPosition
-from backupsync_worker.data.shard_readers import KeepOnly, ShardExchange, ShardReaders, TryRestore, TryTwice
-from backupsync_worker.data.stream_progress import JobLink, StreamMessage, StreamProgress
-from backupsync_worker.data.stream_reader import StartComparison
+from backupsync_worker.data.streams.data_shard_readers import (
+    KeepOnly,
+    ShardExchange,
+    ShardReaders,
+    TryRestore,
+    TryTwice,
+)
+from backupsync_worker.data.streams.stream_progress import JobLink, StreamMessage, StreamProgress
+from backupsync_worker.data.streams.stream_reader import StartComparison
 
 _STATE_REMEDY: Final = (
     "if every example matters, give the data shard state_dict() and load_state_dict(), or remove the "

@@ -10,15 +10,15 @@ from typing import Any, Final, NamedTuple, Self
 from backupsync import reasons
 from backupsync.protocol.wire.messages import DataShard, Mobility
 from backupsync.reasons import Remark
-from backupsync_worker.data import hugging_face
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard, wrong_split
-from backupsync_worker.data.shard_readers import ShardOpener, ShardReaders
-from backupsync_worker.data.sharded_stream import APPROXIMATE_RESUME, ShardedStream
-from backupsync_worker.data.stream_cache import BatchCache
-from backupsync_worker.data.stream_progress import JobLink, StreamProgress
-from backupsync_worker.data.stream_reader import StreamReader
-from backupsync_worker.data.stream_snapshots import has_state
+from backupsync_worker.data.streams import hugging_face
+from backupsync_worker.data.streams.data_shard_readers import ShardOpener, ShardReaders
+from backupsync_worker.data.streams.sharded_stream import APPROXIMATE_RESUME, ShardedStream
+from backupsync_worker.data.streams.stream_cache import BatchCache
+from backupsync_worker.data.streams.stream_progress import JobLink, StreamProgress
+from backupsync_worker.data.streams.stream_reader import StreamReader
+from backupsync_worker.data.streams.stream_snapshots import has_state
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.references import GENERATORS, attributes_of
 

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from backupsync_worker.data.example_copies import copy_example
-from backupsync_worker.data.stream_sampler import StreamSample
+from backupsync_worker.data.streams.stream_sampler import StreamSample
 
 CACHE_BYTES: Final = 256 << 20
 """The memory limit for a worker's cache of a stream's recent mini-batches. The cache includes those that it

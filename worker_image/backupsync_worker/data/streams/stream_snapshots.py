@@ -7,8 +7,8 @@ from typing import Any, Final
 from msgspec import Struct, msgpack, structs
 
 from backupsync.protocol.wire.messages import MAX_STREAM_STATE_BYTES
-from backupsync_worker.data.state_encoding import encode_state, example_bytes
-from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
+from backupsync_worker.data.streams.state_encoding import encode_state, example_bytes
+from backupsync_worker.data.streams.stream_cursor import Cursor, StreamBatching
 
 FIRST_INTERVAL_SECONDS: Final = 0.25
 """The time between the first two snapshots of a stream's `state_dict`. It is short, so that a job that has

@@ -17,11 +17,11 @@ import numpy as np
 import torch
 from torch.utils.data import IterableDataset
 
-from backupsync_worker.data.hugging_face import has_shuffle_buffer
-from backupsync_worker.data.state_encoding import decode_state, encode_state, example_bytes, values_in
-from backupsync_worker.data.stream_cache import StreamExamples
-from backupsync_worker.data.stream_cursor import Cursor
-from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError, has_state
+from backupsync_worker.data.streams.hugging_face import has_shuffle_buffer
+from backupsync_worker.data.streams.state_encoding import decode_state, encode_state, example_bytes, values_in
+from backupsync_worker.data.streams.stream_cache import StreamExamples
+from backupsync_worker.data.streams.stream_cursor import Cursor
+from backupsync_worker.data.streams.stream_snapshots import Snapshot, UnusableStateError, has_state
 from backupsync_worker.tensors.generator_states import global_generators
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 

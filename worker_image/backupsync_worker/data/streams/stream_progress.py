@@ -20,11 +20,11 @@ from backupsync.protocol.wire.messages import (
     StreamStart,
     StreamState,
 )
-from backupsync_worker.data import stream_reader
-from backupsync_worker.data.stream_cursor import StreamBatching
-from backupsync_worker.data.stream_reader import CompareStart, Exchange, Report, StartComparison
-from backupsync_worker.data.stream_restore import InexactRestoreError
-from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
+from backupsync_worker.data.streams import stream_reader
+from backupsync_worker.data.streams.stream_cursor import StreamBatching
+from backupsync_worker.data.streams.stream_reader import CompareStart, Exchange, Report, StartComparison
+from backupsync_worker.data.streams.stream_restore import InexactRestoreError
+from backupsync_worker.data.streams.stream_snapshots import Snapshot, UnusableStateError
 
 StreamMessage = CatchingUp | ShardRead | ShardRestored | StreamStart | StreamState
 

@@ -17,18 +17,23 @@ from typing import Any, Final, Literal, NamedTuple
 from backupsync.protocol.wire.messages import StartExtent
 from backupsync.protocol.wire.stream_start import DIGEST_BYTES, is_other_start
 from backupsync.spec.training import PREFETCH_FACTOR
-from backupsync_worker.data.hugging_face import epoch_changes_examples
-from backupsync_worker.data.stream_cache import BatchCache, StreamExamples
-from backupsync_worker.data.stream_cursor import Cursor, StreamBatching
-from backupsync_worker.data.stream_restore import (
+from backupsync_worker.data.streams.hugging_face import epoch_changes_examples
+from backupsync_worker.data.streams.stream_cache import BatchCache, StreamExamples
+from backupsync_worker.data.streams.stream_cursor import Cursor, StreamBatching
+from backupsync_worker.data.streams.stream_restore import (
     begin_next_pass,
     copy_of_stream,
     restore,
     starts_where_it_stopped,
 )
-from backupsync_worker.data.stream_sampler import StreamSampler
-from backupsync_worker.data.stream_snapshots import Snapshot, SnapshotTaker, UnusableStateError, has_state
-from backupsync_worker.data.stream_start import StartRecorder, start_of_copy
+from backupsync_worker.data.streams.stream_sampler import StreamSampler
+from backupsync_worker.data.streams.stream_snapshots import (
+    Snapshot,
+    SnapshotTaker,
+    UnusableStateError,
+    has_state,
+)
+from backupsync_worker.data.streams.stream_start import StartRecorder, start_of_copy
 
 ENDLESS: Final = sys.maxsize
 """The number of passes in a job that does not count epochs."""

@@ -11,11 +11,11 @@ import torch
 from backupsync.protocol.wire.messages import DataShard, DataShardBatch
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.module_settings import variables_read_by
-from backupsync_worker.data.state_encoding import example_bytes
-from backupsync_worker.data.stream_cache import BatchCache
-from backupsync_worker.data.stream_reader import CompareStart, Exchange, StreamReader
-from backupsync_worker.data.stream_restore import copy_of_stream, restore
-from backupsync_worker.data.stream_snapshots import Snapshot, UnusableStateError
+from backupsync_worker.data.streams.state_encoding import example_bytes
+from backupsync_worker.data.streams.stream_cache import BatchCache
+from backupsync_worker.data.streams.stream_reader import CompareStart, Exchange, StreamReader
+from backupsync_worker.data.streams.stream_restore import copy_of_stream, restore
+from backupsync_worker.data.streams.stream_snapshots import Snapshot, UnusableStateError
 from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.generator_states import global_generators
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS

@@ -1,0 +1,1 @@
+"""Reads streams: datasets that can only be iterated, whole or as data shards."""
