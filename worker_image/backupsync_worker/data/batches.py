@@ -29,11 +29,10 @@ from backupsync.protocol.wire.messages import DataShard, DataShardBatch, Ending,
 from backupsync.runtime.process import free_memory_bytes
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collate import Collate, Collated, Collator, is_default_extended
-from backupsync_worker.data.data_checks import DataChecks, DataSource
-from backupsync_worker.data.dataset_checks import COMPARED_EXAMPLES
 from backupsync_worker.data.length_groups import Lengths
 from backupsync_worker.data.loader_pool import LoaderDied, LoaderPool, UnpicklableResult
 from backupsync_worker.data.order import EpochOrder
+from backupsync_worker.data.read_checks import COMPARED_EXAMPLES, DataSource, ReadChecks
 from backupsync_worker.data.readers import (
     BLOCK,
     UNREADABLE_INDEX,
@@ -135,7 +134,7 @@ class Batches:
         pin_for: torch.device | None = None,
         balanced: bool = False,
         send: Callable[[StreamMessage], None] = lambda _: None,
-        checks: DataChecks | None = None,
+        checks: ReadChecks | None = None,
         is_other_dataset: bool = False,
         lengths: Lengths | None = None,
     ) -> None:
@@ -293,9 +292,7 @@ class Batches:
         if may_have_changed and job_has_trained:  # the other workers have read it before the change
             self._compares_workers = False
         if self._checks is not None:
-            self._checks.open(self._source)
-            if self._length is None and self._pool is not None:
-                self._checks.check_stream_in_loader()
+            self._checks.open(self._source, has_loaders=self._pool is not None)
 
     def _refuse_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
         if not job_has_trained:

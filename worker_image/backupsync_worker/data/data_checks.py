@@ -6,7 +6,7 @@ docs/advanced/data-problems.md#wrong-data explains the checks.
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from backupsync import reasons
 from backupsync.protocol.wire.data_comparison import MIN_REPEATS, DataComparison
@@ -16,9 +16,9 @@ from backupsync_worker.data.collate import Collated
 from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_copy
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
 from backupsync_worker.data.loader_pool import LoaderPool
+from backupsync_worker.data.read_checks import DataSource
 from backupsync_worker.data.readers import MapReader, ReadTwice
 from backupsync_worker.data.streams.stream_sampler import TIME_PER_HASH, StreamSample
-from backupsync_worker.runtime.local_rank import LocalRank
 
 FIRST_BATCHES: Final = MIN_REPEATS + 1
 """How many of its first batches a worker hashes to detect a dataset that keeps yielding the same batch. That
@@ -30,19 +30,6 @@ hashes `LATER_BATCHES` consecutive batches."""
 _NUMBERS: Final = 2**62
 """The exclusive limit for a batch's number in a message to the aggregator; larger numbers wrap around. With
 `minBatchSize`, a mini-batch's number also encodes its size, and may be nearly this large."""
-
-
-class DataSource(NamedTuple):
-    """Describes the data that one worker process reads, for the checks of that data."""
-
-    dataset: Any
-    stream: Any
-    """The stream or data shard that the worker reads; None for a map-style dataset."""
-    shard: DataShard | None
-    """The index and total of this worker's own data shard; None unless the data is a sharded stream."""
-    local_rank: LocalRank
-    uses_state: bool
-    passes: int
 
 
 class DataChecks:
@@ -69,7 +56,7 @@ class DataChecks:
         self._loader_check = LoaderCheck(send, self._warn_once)
         self._warned: set[str] = set()
 
-    def open(self, source: DataSource) -> None:
+    def open(self, source: DataSource, *, has_loaders: bool) -> None:
         """Start checking a newly opened dataset or stream."""
         if self._source is not None and source.dataset is not self._source.dataset:
             self._send(DataFingerprint("other-dataset"))
@@ -77,8 +64,10 @@ class DataChecks:
         self._last_serial = 0
         self._own_reads = DataComparison()
         self._loader_check = LoaderCheck(self._send, self._warn_once)
+        if has_loaders and source.stream is not None:
+            self._loader_check.begin_stream(source.stream)
 
-    def after_read(self, number: int, epoch: int, part: Collated, shard: DataShard | None = None) -> None:
+    def after_read(self, number: int, epoch: int, part: Collated, shard: DataShard | None) -> None:
         """Run the due checks on the first micro-batch of mini-batch `number`, counted within any `shard`."""
         source = self._source
         assert source is not None
@@ -134,11 +123,6 @@ class DataChecks:
             with suppress(Exception):  # the mini-batch that has an unreadable example reports it
                 self._send_all(fingerprints_of_copy(reader, task.indices))
         return False
-
-    def check_stream_in_loader(self) -> None:
-        """Hash a stream that a loader process has copied, to warn if the program later changes it."""
-        assert self._source is not None
-        self._loader_check.begin_stream(self._source.stream)
 
     def _send_all(self, messages: list[DataFingerprint]) -> None:
         for message in messages:

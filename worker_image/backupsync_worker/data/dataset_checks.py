@@ -18,9 +18,6 @@ from backupsync_worker.data.readers import MapReader, ReadTwice, TwoReads
 from backupsync_worker.tensors.references import reachable
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
-COMPARED_EXAMPLES: Final = 8
-"""How many examples every worker reads twice, to check that the dataset is the same in all workers.
-Augmentation with unseeded randomness rarely leaves so many unchanged."""
 _LOADER_EXAMPLES: Final = 4
 """How many examples both the worker and a loader process read, to check that they get the same values. They
 are few, because the first step waits for the worker's reads."""
