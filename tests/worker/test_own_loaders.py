@@ -26,7 +26,7 @@ from backupsync_aggregator.handlers.own_loaders import SameBatches, SharedExampl
 from backupsync_worker.checks import validation_loader
 from backupsync_worker.checks.batch_hashes import example_hashes, field_hashes, fields_of
 from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck, observe
-from backupsync_worker.data.dataset_digest import dataset_digest
+from backupsync_worker.checks.dataset_digest import dataset_digest
 
 LENGTH = 250
 WORKERS = 4

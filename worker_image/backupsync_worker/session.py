@@ -21,11 +21,11 @@ from backupsync.protocol.zmq_client import ConnectionLost
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory
 from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck
+from backupsync_worker.checks.dataset_digest import dataset_digest
 from backupsync_worker.checks.program_checks import ProgramChecks
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.connection.shards import ShardedMembership
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
-from backupsync_worker.data.dataset_digest import dataset_digest
 from backupsync_worker.data.length_groups import GROUP_BY_LENGTH_FIELD
 from backupsync_worker.multiprocess.coordination import Follower
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR

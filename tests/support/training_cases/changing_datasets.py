@@ -9,8 +9,8 @@ import torch
 
 from backupsync.protocol.wire.data_comparison import DataComparison
 from backupsync.spec.training import LoaderSpec
+from backupsync_worker.checks.data_checks import DataChecks
 from backupsync_worker.data.batches import Batches
-from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import seed_everything
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from backupsync_worker.data import data_checks
-from backupsync_worker.data.data_checks import DataChecks
+from backupsync_worker.checks import data_checks
+from backupsync_worker.checks.data_checks import DataChecks
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.streams import stream_sampler
 from backupsync_worker.data.streams.stream_sampler import StreamSampler

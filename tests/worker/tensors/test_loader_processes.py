@@ -20,8 +20,8 @@ from waiting import eventually, runs
 
 from backupsync.errors import ProgramError
 from backupsync.spec.training import LoaderSpec
+from backupsync_worker.checks.data_checks import DataChecks
 from backupsync_worker.data.batches import Batches, EndOfData
-from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.data.loader_pool import LoaderDied
 
 from .test_loader_channel import batch_mappings, count_open_files, is_shared

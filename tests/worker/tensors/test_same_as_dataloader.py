@@ -13,8 +13,8 @@ from training_cases.generated_data import Behaviour
 from backupsync.protocol.wire.data_comparison import DataComparison
 from backupsync.protocol.wire.messages import Assign, DataShard, DataShardBatch, DataShardReads, StreamState
 from backupsync.spec.training import LoaderSpec
+from backupsync_worker.checks.data_checks import DataChecks
 from backupsync_worker.data.batches import Batches, EndOfData
-from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.data.streams import stream_cache, stream_snapshots
 
 WORKERS = 3

@@ -34,10 +34,10 @@ from backupsync.protocol.zmq_client import ConnectionLost
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.program_digests import PROGRAM_FILES
 from backupsync.spec import JobSpec, features
+from backupsync_worker.checks.data_checks import DataChecks
 from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader_seed
 from backupsync_worker.connection.membership import Membership, ModelInfo, RestartRequired
 from backupsync_worker.data.batches import Batches, EndOfData
-from backupsync_worker.data.data_checks import DataChecks
 from backupsync_worker.data.length_groups import Lengths, LengthsOf, digest_of, read_lengths
 from backupsync_worker.data.readers import UNREADABLE_INDEX, Reading
 from backupsync_worker.data.short_batch import UNRELATED_TO_SIZE, ShortBatch

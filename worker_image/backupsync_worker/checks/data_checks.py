@@ -12,8 +12,8 @@ from backupsync import reasons
 from backupsync.protocol.wire.data_comparison import MIN_REPEATS, DataComparison
 from backupsync.protocol.wire.messages import DataFingerprint, DataShard
 from backupsync.reasons import Notice
+from backupsync_worker.checks.dataset_checks import LoaderCheck, fingerprints_of_copy
 from backupsync_worker.data.collate import Collated
-from backupsync_worker.data.dataset_checks import LoaderCheck, fingerprints_of_copy
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
 from backupsync_worker.data.loader_pool import LoaderPool
 from backupsync_worker.data.read_checks import DataSource
