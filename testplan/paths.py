@@ -84,10 +84,13 @@ TESTS_BY_PATH: Final = {
     "release/": "tests/release/ e2e/test_release.py",
     "testplan/": "tests/testplan/",
     "website/": "tests/docs/test_site.py",
-    "worker_image/": "tests/worker/test_* tests/worker/tensors/ tests/acceptance/ tests/parity/ tests/gpu/",
+    "worker_image/": (
+        "tests/worker/test_* tests/worker/checks/ tests/worker/data/ tests/worker/tensors/ tests/acceptance/ "
+        "tests/parity/ tests/gpu/"
+    ),
     "worker_image/backupsync_startup/": "tests/worker/test_startup.py tests/*/test_observ*",
     f"{_WORKER}/data/": (
-        "tests/worker/tensors/ tests/worker/test_dataloader_* tests/acceptance/test_*data* "
+        "tests/worker/data/ tests/worker/checks/test_data* tests/acceptance/test_*data* "
         "tests/acceptance/test_*stream* tests/acceptance/test_*batch* tests/parity/test_combinations.py "
         "tests/parity/test_data_libraries.py"
     ),

@@ -45,7 +45,7 @@ DECISION_LOGIC = (
 """CI runs the tests in these folders and files for every commit, even if they need other processes."""
 REPOSITORY_CHECKS = ("docs", "layout", "versions")
 """Any change can break the tests in these folders, so CI runs their slow tests for every commit too."""
-DATA_COMPARISON = "worker/tensors/test_same_as_dataloader.py"
+DATA_COMPARISON = "worker/data/test_same_as_dataloader.py"
 """A fault in reading the data trains the wrong model in silence, so CI always runs its slow tests."""
 JOB_FIXTURES = {"jobs", "module_jobs", "spawn"}
 PROCESS_MARKERS = {"integration", "parity"}

@@ -77,7 +77,7 @@ def test_a_file_that_is_named_like_the_changed_one_comes_first():
 
 
 def test_a_test_that_is_affected_twice_is_listed_once():
-    groups = groups_in("tests/worker/tensors/test_order.py", 1, 2)
+    groups = groups_in("tests/worker/data/test_order.py", 1, 2)
     assert rank(groups, DATA, "worker_image/Dockerfile", groups[0].file) == groups
 
 

@@ -11,7 +11,7 @@ from backupsync.protocol.wire.messages import Noticed, Ready
 from backupsync.runtime.exit_codes import Exit
 from backupsync_worker.tensors.model_checks import name_of
 
-from .line_training import TRAINING, finish, line_data, square
+from ..line_training import TRAINING, finish, line_data, square
 
 
 @pytest.fixture

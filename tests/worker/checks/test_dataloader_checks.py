@@ -9,7 +9,7 @@ from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import parse_manifest
 from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck, observe
 
-from .line_training import TRAINING
+from ..line_training import TRAINING
 
 DATA = TensorDataset(torch.arange(64.0))
 SCRIPT = """

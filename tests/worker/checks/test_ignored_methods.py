@@ -15,7 +15,7 @@ from backupsync_worker.checks.ignored_methods import check_methods
 from backupsync_worker.checks.ignored_training_code import install_torch_hooks
 from backupsync_worker.main import train
 
-from .line_training import TRAINING, line_data, square
+from ..line_training import TRAINING, line_data, square
 
 
 def never(*_):

@@ -10,9 +10,9 @@ from backupsync.spec import JobSpec
 from backupsync_worker.checks.ignored_training_code import install_torch_hooks
 from backupsync_worker.checks.program_checks import ProgramChecks
 
-from .conftest import manifest
-from .line_training import TRAINING
-from .optimizer.own_optimizers import AppliesScale
+from ..conftest import manifest
+from ..line_training import TRAINING
+from ..optimizer.own_optimizers import AppliesScale
 
 FIELD = {"optimizer": TRAINING["optimizer"]}
 
