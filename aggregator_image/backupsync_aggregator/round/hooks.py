@@ -10,7 +10,7 @@ from backupsync_aggregator.round.features import adaptive_wait
 from backupsync_aggregator.round.features.balancing import batch_sizes, small_batches
 from backupsync_aggregator.round.features.evaluation import evaluation_scheduler, evaluator_choice
 from backupsync_aggregator.round.features.redistribution import redistribution
-from backupsync_aggregator.round.features.streams import data_shards, shard_reports, streams
+from backupsync_aggregator.round.features.streams import data_shard_reports, data_shards, streams
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 
@@ -33,7 +33,7 @@ def on_commit(
     adaptive_wait.note_answer(state, worker, assignment)
     batch_sizes.measure(state, worker, assignment, commit, late=late)
     evaluator_choice.note_step(worker, commit, late=late)
-    shard_reports.on_commit(state, worker, assignment, commit)
+    data_shard_reports.on_commit(state, worker, assignment, commit)
     streams.on_commit(state, worker, assignment)
 
 
@@ -68,7 +68,7 @@ def before_suspension(state: State) -> None:
 def on_worker_left(state: State, worker: WorkerState) -> None:
     """A worker was lost or dismissed. Call this before its mini-batch is released."""
     streams.end_catching_up(state, worker.member)
-    shard_reports.forget(state, worker)
+    data_shard_reports.forget(state, worker)
     redistribution.forget(state, worker)
 
 

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from backupsync.protocol.wire.messages import DataShard, Mobility
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.round.features.redistribution.global_batch import ProgramLimits
-from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions
-from backupsync_aggregator.round.features.streams.shard_readers import ShardReaders
+from backupsync_aggregator.round.features.streams.data_shard_handovers import ShardReaders
+from backupsync_aggregator.round.features.streams.data_shard_positions import ShardPositions
 from backupsync_aggregator.round.features.streams.stream_states import SavedStream, StateHistory, StreamStarts
 from backupsync_aggregator.round.workers.worker_state import Assignment
 

@@ -1,7 +1,8 @@
 """Keeps a stream's data shards in step with the round's workers, and waits for those that fall behind.
 
-`shard_readers.py` decides who reads which data shard, and `shard_positions.py` tracks how far each has come.
-`shard_tickets.py` hands out their mini-batches, and `shard_reports.py` takes what workers say about them.
+`data_shard_handovers.py` decides who reads which data shard, and `data_shard_positions.py` tracks how far
+each has come. `data_shard_tickets.py` hands out their mini-batches, and `data_shard_reports.py` takes what
+workers say about them.
 """
 
 from collections import Counter
@@ -13,15 +14,15 @@ from backupsync.runtime.formatting import format_count
 from backupsync.spec import StragglerMode
 from backupsync_aggregator.round.effects import tickets_in
 from backupsync_aggregator.round.features.states import DataShardsState
-from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions
-from backupsync_aggregator.round.features.streams.shard_readers import (
+from backupsync_aggregator.round.features.streams.data_shard_handovers import (
     Policy,
     ShardReaders,
     Trained,
     awaited_shards,
     is_far_behind,
 )
-from backupsync_aggregator.round.features.streams.shard_tickets import has_data
+from backupsync_aggregator.round.features.streams.data_shard_positions import ShardPositions
+from backupsync_aggregator.round.features.streams.data_shard_tickets import has_data
 from backupsync_aggregator.round.job.termination import end
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.trace_lines import warn_once, warning_line

@@ -10,7 +10,7 @@ from backupsync.protocol.wire.stream_start import is_other_order, overlap
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.features.states import StreamPosition, StreamsState
-from backupsync_aggregator.round.features.streams import shard_reports
+from backupsync_aggregator.round.features.streams import data_shard_reports
 from backupsync_aggregator.round.features.streams.stream_states import SHARED, SavedState, SavedStream
 from backupsync_aggregator.round.job.termination import on_wrong_data
 from backupsync_aggregator.round.state import State
@@ -34,7 +34,7 @@ def on_state(state: State, event: events.StreamStateTaken) -> None:
     if state.roster.get(event.member) is None:
         return
     if event.is_shard:
-        shard_reports.on_state(state, event)
+        data_shard_reports.on_state(state, event)
     else:
         state.streams.shared.add(SavedState(event.first, event.data), _first_unfinished(state))
 

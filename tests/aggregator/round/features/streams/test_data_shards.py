@@ -11,7 +11,7 @@ from message_facts import mentions
 from backupsync.protocol.wire.messages import SKIPPED_BATCH, DataShard
 from backupsync.trace import HANDOVER_EVENT, INEXACT_HANDOVER_EVENT, Membership, Noticed
 from backupsync_aggregator.round import Origin, events
-from backupsync_aggregator.round.features.streams.shard_readers import ABSENCE_SECONDS
+from backupsync_aggregator.round.features.streams.data_shard_handovers import ABSENCE_SECONDS
 from backupsync_aggregator.round.features.streams.stream_states import (
     SavedStream,
 )

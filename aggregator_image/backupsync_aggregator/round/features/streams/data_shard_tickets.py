@@ -7,7 +7,7 @@ from itertools import islice
 from backupsync.protocol.wire.messages import DataShard, DataShardBatch, DataShardReads
 from backupsync.trace import HANDOVER_EVENT
 from backupsync_aggregator.round.features.states import DataShardsState
-from backupsync_aggregator.round.features.streams.shard_positions import ShardPositions
+from backupsync_aggregator.round.features.streams.data_shard_positions import ShardPositions
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 

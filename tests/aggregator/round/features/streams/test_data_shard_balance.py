@@ -5,7 +5,7 @@ import random
 import pytest
 from message_facts import mentions
 
-from backupsync_aggregator.round.features.streams.shard_readers import (
+from backupsync_aggregator.round.features.streams.data_shard_handovers import (
     Policy,
     ShardReaders,
     is_far_behind,
