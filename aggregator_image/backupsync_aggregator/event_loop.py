@@ -24,7 +24,6 @@ from backupsync_aggregator.control_server import Mailbox
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers.dispatcher import Dispatcher
 from backupsync_aggregator.handlers.handshake import Handshake
-from backupsync_aggregator.handlers.job_order import JobOrder
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
 from backupsync_aggregator.network.admission import RefusalHandler
@@ -33,6 +32,7 @@ from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.shard_links import ShardLost
 from backupsync_aggregator.network.transport import Link, Sender
 from backupsync_aggregator.round import AnyRound, Round
+from backupsync_aggregator.round.data.job_order import JobOrder
 from backupsync_aggregator.round.effects import Finish
 from backupsync_aggregator.round.events import DesiredState, Event, MemberId, MemberLeft, Tick
 from backupsync_aggregator.status import StatusPublisher

@@ -5,7 +5,7 @@ import torch
 from torch.nn.functional import cross_entropy, one_hot
 
 from backupsync.spec import JobSpec
-from backupsync_aggregator.handlers.job_order import choose_grouping
+from backupsync_aggregator.round.data.job_order import choose_grouping
 from backupsync_worker.data.order import EpochOrder
 
 CLASSES = 8

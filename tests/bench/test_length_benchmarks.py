@@ -9,7 +9,7 @@ import pytest
 from backupsync.protocol.batch_ranges import LengthGrouping
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Evaluation, Gradient, Iteration, Loss, Waiting
-from backupsync_aggregator.handlers.job_order import choose_grouping
+from backupsync_aggregator.round.data.job_order import choose_grouping
 from backupsync_worker.data.order import EpochOrder
 
 

@@ -12,11 +12,11 @@ from backupsync.protocol.wire import messages as wire
 from backupsync.protocol.wire.frames import Buffer, FrameError, Rejected, decode_from_worker
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers.handshake import Handshake
-from backupsync_aggregator.handlers.job_order import JobOrder
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
 from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.network.transport import Sender
 from backupsync_aggregator.round import events
+from backupsync_aggregator.round.data.job_order import JobOrder
 from backupsync_aggregator.store.interface import GradientReceiver
 from backupsync_aggregator.telemetry.recorder import finite_only
 

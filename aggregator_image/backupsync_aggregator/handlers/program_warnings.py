@@ -5,8 +5,8 @@ from collections.abc import Callable
 from typing import Final
 
 from backupsync import reasons
+from backupsync.analysis.data_comparison import DataComparison
 from backupsync.protocol.wire import messages as wire
-from backupsync.protocol.wire.data_comparison import DataComparison
 from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
 from backupsync.spec.aggregation import Mode

@@ -62,7 +62,6 @@ from backupsync_aggregator.handlers.handshake import (
     HandshakeConfig,
     ReceivedState,
 )
-from backupsync_aggregator.handlers.job_order import JobOrder, choose_grouping
 from backupsync_aggregator.handlers.optimizer_versions import OptimizerVersions
 from backupsync_aggregator.handlers.program_versions import ProgramVersions
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
@@ -79,6 +78,7 @@ from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.shard_links import ShardLinks, link_wire
 from backupsync_aggregator.network.transport import Link, Sender
 from backupsync_aggregator.round import AnyRound, ReplayRound, Round, VirtualRound
+from backupsync_aggregator.round.data.job_order import JobOrder, choose_grouping
 from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.events import DataLength, Event, WrongData
 from backupsync_aggregator.round.features.evaluation.evaluation_state import SavedEvaluations

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import numpy as np
 import torch
 
-from backupsync.protocol.wire.data_comparison import DataComparison
+from backupsync.analysis.data_comparison import DataComparison
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.checks.data_checks import DataChecks
 from backupsync_worker.data.batches import Batches

@@ -18,7 +18,7 @@ from training_cases.changing_datasets import (
     train_epoch,
 )
 
-from backupsync.protocol.wire.data_comparison import DataComparison
+from backupsync.analysis.data_comparison import DataComparison
 from backupsync_worker.checks.dataset_checks import fingerprints_of_copy
 from backupsync_worker.data.readers import MapReader
 

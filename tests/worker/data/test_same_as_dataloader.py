@@ -10,7 +10,7 @@ import pytest
 from torch.utils.data import DataLoader
 from training_cases.generated_data import Behaviour
 
-from backupsync.protocol.wire.data_comparison import DataComparison
+from backupsync.analysis.data_comparison import DataComparison
 from backupsync.protocol.wire.messages import Assign, DataShard, DataShardBatch, DataShardReads, StreamState
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.checks.data_checks import DataChecks

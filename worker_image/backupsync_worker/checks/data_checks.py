@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from backupsync import reasons
-from backupsync.protocol.wire.data_comparison import MIN_REPEATS, DataComparison
+from backupsync.analysis.data_comparison import MIN_REPEATS, DataComparison
 from backupsync.protocol.wire.messages import DataFingerprint, DataShard
 from backupsync.reasons import Notice
 from backupsync_worker.checks.dataset_checks import LoaderCheck, fingerprints_of_copy

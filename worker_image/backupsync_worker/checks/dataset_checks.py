@@ -7,7 +7,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from backupsync import reasons
-from backupsync.protocol.wire.data_comparison import MIN_DIFFERENT_EXAMPLES, READS_CHANGE_DATASET
+from backupsync.analysis.data_comparison import MIN_DIFFERENT_EXAMPLES, READS_CHANGE_DATASET
 from backupsync.protocol.wire.messages import DataFingerprint
 from backupsync.reasons import Notice
 from backupsync_worker.data.dataset_copy import chooses_what_to_pickle, read_copy

@@ -4,7 +4,7 @@ from contextlib import suppress
 from typing import Any
 
 from backupsync import reasons
-from backupsync.protocol.wire.data_comparison import DataComparison
+from backupsync.analysis.data_comparison import DataComparison
 from backupsync.protocol.wire.frames import Buffer
 from backupsync.protocol.wire.messages import (
     Abandoned,

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 from backupsync.protocol.wire.messages import Commit
 from backupsync.spec import JobSpec
 from backupsync.trace import Header
-from backupsync_aggregator.handlers.job_order import JobOrder, choose_grouping
+from backupsync_aggregator.round.data.job_order import JobOrder, choose_grouping
 
 
 def commit(keyed=False):

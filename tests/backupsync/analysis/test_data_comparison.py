@@ -3,7 +3,7 @@
 import pytest
 from message_facts import mentions
 
-from backupsync.protocol.wire.data_comparison import MIN_REPEATS, RECENT_BATCHES, REMEMBERED, DataComparison
+from backupsync.analysis.data_comparison import MIN_REPEATS, RECENT_BATCHES, REMEMBERED, DataComparison
 from backupsync.protocol.wire.messages import DataFingerprint
 
 
