@@ -29,7 +29,7 @@ from backupsync.trace.migration import DATA_LOADING, FIRST_DATA_LOADING_WITH_TOD
 from backupsync_aggregator.checkpoints.serialization import SavedState, saved_from, state_key
 from backupsync_aggregator.round.data.data_position import Batching
 from backupsync_aggregator.round.features.evaluation.evaluation_state import SavedEvaluations
-from backupsync_aggregator.round.features.streams.stream_states import ESTIMATED_POSITIONS, SavedShard
+from backupsync_aggregator.round.features.streams.stream_states import ESTIMATED_POSITIONS, SavedDataShard
 from backupsync_aggregator.round.features.streams.stream_states import SavedState as StreamState
 from backupsync_aggregator.tensors.flat_storage import copy_in, slot_view
 from backupsync_aggregator.tensors.model_state import ModelState
@@ -124,8 +124,11 @@ def migrate_progress(
         progress["schedule"] = stored.get("schedule", {}) | {"gradients": gradients}
     stream = stored.get("stream", {})
     if stream.get("shards") and stream.get("total") is None:
-        shards, is_estimated = _data_shards(stored, spec)
-        progress["stream"] = {"shards": msgspec.to_builtins(shards, str_keys=True), "total": len(shards)}
+        data_shards, is_estimated = _data_shards(stored, spec)
+        progress["stream"] = {
+            "shards": msgspec.to_builtins(data_shards, str_keys=True),
+            "total": len(data_shards),
+        }
         if is_estimated:
             warnings.append(ESTIMATED_POSITIONS)
     # A dataset with a length has the same examples under all versions of data loading.
@@ -208,7 +211,7 @@ def _traced_settings(
         return None
 
 
-class _ShardWithState(Struct):
+class _DataShardWithState(Struct):
     """A data shard in a checkpoint that has only those of which a worker had sent a `state_dict`."""
 
     position: int
@@ -225,22 +228,24 @@ class _Snapshot(Struct):
     batching: _StreamBatching
 
 
-def _data_shards(progress: Mapping[str, Any], spec: JobSpec) -> tuple[dict[int, SavedShard], bool]:
+def _data_shards(progress: Mapping[str, Any], spec: JobSpec) -> tuple[dict[int, SavedDataShard], bool]:
     """Return all data shards of a stream, and whether the positions of some are only estimated."""
-    stored = msgspec.convert(progress["stream"]["shards"], dict[int, _ShardWithState], str_keys=True)
+    stored = msgspec.convert(progress["stream"]["shards"], dict[int, _DataShardWithState], str_keys=True)
     totals = set()
-    for shard in stored.values():
+    for data_shard in stored.values():
         with suppress(DecodeError):
-            if shard.state is not None:
-                totals.add(msgpack.decode(shard.state.data, type=_Snapshot).batching.shards)
+            if data_shard.state is not None:
+                totals.add(msgpack.decode(data_shard.state.data, type=_Snapshot).batching.shards)
     total = totals.pop() if len(totals) == 1 else spec.aggregation.total
-    known = {index: shard for index, shard in stored.items() if index < total}
+    known = {index: data_shard for index, data_shard in stored.items() if index < total}
     missing = total - len(known)
-    unaccounted = max(0, finished_batches(progress) - sum(shard.position for shard in known.values()))
-    # The mini-batches that the checkpoint does not account for are divided evenly among the missing shards.
-    estimate = _ShardWithState(unaccounted // max(1, missing), None)
-    shards = {}
+    unaccounted = max(
+        0, finished_batches(progress) - sum(data_shard.position for data_shard in known.values())
+    )
+    # The mini-batches that the checkpoint does not account for are divided evenly among the missing ones.
+    estimate = _DataShardWithState(unaccounted // max(1, missing), None)
+    data_shards = {}
     for index in range(total):
-        shard = known.get(index, estimate)
-        shards[index] = SavedShard(shard.position, shard.state, (), shard.position)
-    return shards, missing > 1
+        data_shard = known.get(index, estimate)
+        data_shards[index] = SavedDataShard(data_shard.position, data_shard.state, (), data_shard.position)
+    return data_shards, missing > 1

@@ -70,8 +70,8 @@ class Dispatcher:
             wire.CatchingUp: self._on_catching_up,
             wire.StreamStart: self._on_stream_start,
             wire.StreamState: self._on_stream_state,
-            wire.ShardRead: self._on_shard_read,
-            wire.ShardRestored: self._on_shard_restored,
+            wire.DataShardBatchRead: self._on_data_shard_batch_read,
+            wire.DataShardRestored: self._on_data_shard_restored,
             wire.DataFingerprint: lambda peer, message, _: scripts.compare_data(peer.hello.rank, message),
             wire.OwnBatches: lambda peer, message, _: scripts.own_batches(peer.hello.rank, message),
             wire.OwnExamples: lambda peer, message, _: scripts.own_examples(peer.hello.rank, message),
@@ -204,14 +204,18 @@ class Dispatcher:
         )
 
     def _on_stream_state(self, peer: Peer, message: wire.StreamState, _: Buffer | None) -> None:
-        shard = message.shard or None
-        self._feed(events.StreamStateTaken(peer.member, message.first, message.data, message.is_shard, shard))
+        data_shard = message.shard or None
+        self._feed(
+            events.StreamStateTaken(peer.member, message.first, message.data, message.is_shard, data_shard)
+        )
 
-    def _on_shard_restored(self, peer: Peer, message: wire.ShardRestored, _: Buffer | None) -> None:
-        self._feed(events.ShardRestored(peer.member, message.shard, message.is_exact))
+    def _on_data_shard_restored(self, peer: Peer, message: wire.DataShardRestored, _: Buffer | None) -> None:
+        self._feed(events.DataShardRestored(peer.member, message.shard, message.is_exact))
 
-    def _on_shard_read(self, peer: Peer, message: wire.ShardRead, _: Buffer | None) -> None:
-        self._feed(events.ShardRead(peer.member, message.ticket, message.position))
+    def _on_data_shard_batch_read(
+        self, peer: Peer, message: wire.DataShardBatchRead, _: Buffer | None
+    ) -> None:
+        self._feed(events.DataShardBatchRead(peer.member, message.ticket, message.position))
 
     def _on_chunk(self, peer: Peer, message: wire.Chunk | wire.Buffers, payload: Buffer | None) -> None:
         self._gradients(peer).put(peer.member, message, payload)

@@ -118,7 +118,7 @@ class StreamStarted:
 
     member: MemberId
     digests: bytes
-    shard: DataShard | None = None
+    data_shard: DataShard | None = None
     extent: StartExtent = "growing"
     seeds: bytes = b""
 
@@ -130,22 +130,22 @@ class StreamStateTaken:
     member: MemberId
     first: int
     data: bytes
-    is_shard: bool = False
-    shard: DataShard | None = None
-    """With `is_shard`, the state's data shard; None for the one whose index is the worker's rank."""
+    is_data_shard: bool = False
+    data_shard: DataShard | None = None
+    """With `is_data_shard`, the state's data shard; None for the one whose index is the worker's rank."""
 
 
 @dataclass(frozen=True, slots=True)
-class ShardRestored:
+class DataShardRestored:
     """A worker has loaded a data shard's state, which `is_exact` if the same examples followed."""
 
     member: MemberId
-    shard: DataShard
+    data_shard: DataShard
     is_exact: bool
 
 
 @dataclass(frozen=True, slots=True)
-class ShardRead:
+class DataShardBatchRead:
     """If `ticket` is applied, the worker's data shard continues at its own mini-batch `position`.
 
     A worker reports this if it has chosen the mini-batch itself, as after a script has switched its dataset.
@@ -281,8 +281,8 @@ Event = (
     | CatchingUp
     | StreamStarted
     | StreamStateTaken
-    | ShardRead
-    | ShardRestored
+    | DataShardBatchRead
+    | DataShardRestored
     | Committed
     | Prepared
     | GradientResent

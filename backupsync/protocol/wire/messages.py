@@ -309,7 +309,7 @@ class StreamState(Message, tag="stream-state", frozen=True):
     """If it is omitted, the data shard's index is the worker's rank."""
 
 
-class ShardRestored(Message, tag="shard-restored", frozen=True):
+class DataShardRestored(Message, tag="shard-restored", frozen=True):
     """The worker has restored a data shard from a saved state, to continue there or only as a test."""
 
     shard: DataShard
@@ -317,7 +317,7 @@ class ShardRestored(Message, tag="shard-restored", frozen=True):
     """Whether it then yielded the same examples as it originally did from there."""
 
 
-class ShardRead(Message, tag="shard-read", frozen=True):
+class DataShardBatchRead(Message, tag="shard-read", frozen=True):
     """Says that the worker's data shard continues at `position` once `ticket` is applied.
 
     The message is sent only if the assignment did not say which mini-batch to read.
@@ -787,8 +787,8 @@ FromWorker = (
     | CatchingUp
     | StreamStart
     | StreamState
-    | ShardRead
-    | ShardRestored
+    | DataShardBatchRead
+    | DataShardRestored
     | DataFingerprint
     | OwnBatches
     | OwnExamples

@@ -13,9 +13,9 @@ from backupsync.protocol.wire.messages import (
     Assign,
     DataShard,
     DataShardBatch,
+    DataShardBatchRead,
     DataShardReads,
-    ShardRead,
-    ShardRestored,
+    DataShardRestored,
     StreamState,
 )
 from backupsync.spec.training import LoaderSpec
@@ -158,7 +158,7 @@ class Worker:
         return [one.data for one in self.sent if isinstance(one, StreamState) and one.first <= number][-1]
 
     def restores(self) -> list[tuple[int, bool]]:
-        return [(one.shard.index, one.is_exact) for one in self.sent if isinstance(one, ShardRestored)]
+        return [(one.shard.index, one.is_exact) for one in self.sent if isinstance(one, DataShardRestored)]
 
 
 def own_reader(kind, index) -> tuple[list[list[int]], Worker]:
@@ -206,7 +206,7 @@ def test_a_handover_reads_only_from_the_state_on_and_reports_the_states_of_that_
     for number in range(16, 20):
         worker.read(1, number)
     assert {one.shard for one in worker.sent if isinstance(one, StreamState)} == {DataShard(1, TOTAL)}
-    assert not any(isinstance(one, ShardRead) for one in worker.sent)
+    assert not any(isinstance(one, DataShardBatchRead) for one in worker.sent)
 
 
 def test_a_worker_that_has_missed_part_of_its_data_shard_continues_from_the_jobs_state():

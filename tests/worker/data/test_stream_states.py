@@ -21,8 +21,8 @@ from backupsync.protocol.wire.messages import (
     CatchingUp,
     DataShard,
     DataShardBatch,
+    DataShardBatchRead,
     DataShardReads,
-    ShardRead,
     StreamState,
 )
 from backupsync.spec.training import LoaderSpec
@@ -278,7 +278,7 @@ def test_a_state_of_other_mini_batches_is_ignored():
 def test_a_shard_with_a_state_continues_exactly_and_any_other_warns():
     first = Worker(Sharded(), total=2, reading="first")
     expected = first.read(0)
-    assert [one.position for one in first.sent if isinstance(one, ShardRead)][:3] == [1, 2, 3]
+    assert [one.position for one in first.sent if isinstance(one, DataShardBatchRead)][:3] == [1, 2, 3]
     second = Worker(Sharded(), total=2).in_shard(first.state_before(30), 30)
     READ.clear()
     assert (second.read(0, 1), second.warnings) == (expected[30:31], [])

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from backupsync.protocol.wire.messages import DataShard, Mobility
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.round.features.redistribution.global_batch import ProgramLimits
-from backupsync_aggregator.round.features.streams.data_shard_handovers import ShardReaders
-from backupsync_aggregator.round.features.streams.data_shard_positions import ShardPositions
+from backupsync_aggregator.round.features.streams.data_shard_handovers import DataShardHandovers
+from backupsync_aggregator.round.features.streams.data_shard_positions import DataShardPositions
 from backupsync_aggregator.round.features.streams.stream_states import SavedStream, StateHistory, StreamStarts
 from backupsync_aggregator.round.workers.worker_state import Assignment
 
@@ -58,13 +58,13 @@ class RedistributionState:
 class DataShardsState:
     """Each data shard's position, the rank that reads it, and what the workers have reported about it."""
 
-    def __init__(self, positions: ShardPositions, is_exact: bool | None, passes: int) -> None:
+    def __init__(self, positions: DataShardPositions, is_exact: bool | None, passes: int) -> None:
         self.positions = positions
         self.passes = passes
         """In a job without `epochs`, how many passes have begun. All data shards begin the next together."""
         self.has_next_pass = False
         """Whether a data shard has ended its current pass, and has examples for another."""
-        self.readers = ShardReaders(positions.total)
+        self.handovers = DataShardHandovers(positions.total)
         self.is_exact = is_exact
         """Whether a data shard continues with the same examples after a restore; None until one was tried."""
         self.trial_index: int | None = None
@@ -102,12 +102,12 @@ class StreamsState:
     def __init__(self, saved: SavedStream) -> None:
         self.shared = StateHistory(saved.shared)
         """The saved states of a stream that every worker reads."""
-        self.shards: DataShardsState | None = None
+        self.data_shards: DataShardsState | None = None
         """The progress and the readers of the stream's data shards. None if the stream is not sharded."""
         self.starts = StreamStarts(saved)
         self.cannot_restart = False
         """Whether the stream, or one of its data shards, had no examples in a later pass."""
-        self.has_reported_shard = False
+        self.has_reported_data_shard = False
         """Whether a worker has told this aggregator that it reads a data shard."""
         self.catching_up: dict[MemberId, tuple[int, int]] = {}
         """The mini-batch reached and the one needed, of each worker that is skipping far ahead."""

@@ -12,11 +12,11 @@ from backupsync.protocol.wire.messages import (
     Assign,
     DataShard,
     DataShardBatch,
+    DataShardBatchRead,
     DataShardReads,
+    DataShardRestored,
     Ending,
     Mobility,
-    ShardRead,
-    ShardRestored,
     StreamStart,
     StreamState,
 )
@@ -181,7 +181,7 @@ class ShardedStream:
         if snapshot is not None:
             with progress.restoring(snapshot, batch.number):
                 is_exact = self._submit(TryRestore(batch.shard, snapshot)).result()
-        self._link.send(ShardRestored(batch.shard, is_exact))
+        self._link.send(DataShardRestored(batch.shard, is_exact))
 
     def _continue_own_count(self, assign: Assign, previous: Assign | None) -> None:
         """Set the position in the worker's own data shard, when the aggregator names no mini-batches.
@@ -234,7 +234,7 @@ class ShardedStream:
     def reached(self, ticket: int) -> None:
         """Send what a resume needs: the latest snapshot, and any position counted here. It never blocks."""
         if self._reads is None:
-            self._link.send(ShardRead(ticket, self._position.next_number))
+            self._link.send(DataShardBatchRead(ticket, self._position.next_number))
         progress = self._progress_of(self._current)
         progress.reached(ticket)
         if progress.has_unusable_state and self._mobility == "movable":
@@ -262,10 +262,10 @@ class ShardedStream:
         """Send the aggregator a message about `shard`, a part of the streamed dataset.
 
         Unless the aggregator assigns data shards and this worker can open others' too, a saved state is sent
-        without naming its data shard, and `ShardRestored` is not sent at all.
+        without naming its data shard, and `DataShardRestored` is not sent at all.
         """
         is_named = self._reads is not None and self._readers.opener is not None
         if isinstance(message, StreamState) and is_named:
             self._link.send(structs.replace(message, shard=shard))
-        elif is_named or not isinstance(message, ShardRestored):
+        elif is_named or not isinstance(message, DataShardRestored):
             self._link.send(message)

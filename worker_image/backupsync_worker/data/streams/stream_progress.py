@@ -14,9 +14,9 @@ from backupsync.protocol.wire.messages import (
     Assign,
     CatchingUp,
     DataShard,
+    DataShardBatchRead,
+    DataShardRestored,
     Ending,
-    ShardRead,
-    ShardRestored,
     StreamStart,
     StreamState,
 )
@@ -26,7 +26,7 @@ from backupsync_worker.data.streams.stream_reader import CompareStart, Exchange,
 from backupsync_worker.data.streams.stream_restore import InexactRestoreError
 from backupsync_worker.data.streams.stream_snapshots import Snapshot, UnusableStateError
 
-StreamMessage = CatchingUp | ShardRead | ShardRestored | StreamStart | StreamState
+StreamMessage = CatchingUp | DataShardBatchRead | DataShardRestored | StreamStart | StreamState
 
 _INEXACT_SHARD: Final = (
     reasons.SHARE_TAKEN_OVER,
@@ -167,7 +167,7 @@ class StreamProgress:
         if report.snapshot is not None:
             self._link.send(StreamState(report.snapshot.end, report.snapshot.encode(), index is not None))
         if report.was_exact is not None and shard is not None:
-            self._link.send(ShardRestored(shard, report.was_exact))
+            self._link.send(DataShardRestored(shard, report.was_exact))
         if report.was_exact is False:
             self._link.notice(*_INEXACT_SHARD)
         if report.problem is not None:

@@ -56,7 +56,7 @@ class Exchange(NamedTuple):
     ahead: int
 
 
-class ShardReaders:
+class DataShardHandovers:
     """Decides which rank reads each data shard. Only that rank gets its mini-batches."""
 
     def __init__(self, total: int) -> None:
@@ -70,7 +70,7 @@ class ShardReaders:
         """The data shard that last went to a faster worker and when, until that has found its position."""
         self._next_exchange_at = 0.0
 
-    def shards_of(self, rank: int) -> list[int]:
+    def data_shards_of(self, rank: int) -> list[int]:
         """Return the indices of the data shards that a rank reads."""
         return [index for index, reader in enumerate(self.rank_of) if reader == rank]
 
@@ -139,13 +139,13 @@ class ShardReaders:
             while (giver := max(load, key=load.__getitem__)) != taker and load[giver] - load[taker] > 1:
                 if taker in self.rank_of and not policy.allows_balancing:
                     break
-                offered = [index for index in self.shards_of(giver) if index in trained]
+                offered = [index for index in self.data_shards_of(giver) if index in trained]
                 own_first = min(offered, key=lambda index: (index != taker, index == giver, trained[index]))
                 self._move(own_first, taker)
                 load[giver] -= 1
                 load[taker] += 1
 
-    def slow_shard(self, trained: Trained) -> int | None:
+    def slow_data_shard(self, trained: Trained) -> int | None:
         """Return the least trained data shard that lags both in total and since the last move, or None."""
         recent = {index: self._recent[index] for index in trained}
         behind = set(_behind(trained)) & set(_behind(recent))
@@ -156,7 +156,7 @@ class ShardReaders:
 
         The slow worker gets the one that is furthest ahead, so it still serves as a backup worker.
         """
-        behind = self.slow_shard(trained)
+        behind = self.slow_data_shard(trained)
         if behind is None or self._seeking is not None or now < self._next_exchange_at:
             return None
         lag_examples = (_mean(trained) - trained[behind]) * policy.batch_size
@@ -173,12 +173,12 @@ class ShardReaders:
         ahead = max(fast, key=trained.__getitem__, default=None)
         return None if ahead is None or trained[ahead] <= trained[behind] else Exchange(behind, ahead)
 
-    def exchange(self, shards: Exchange, now: float) -> None:
+    def exchange(self, swap: Exchange, now: float) -> None:
         """Swap two data shards between the ranks that read them."""
-        slow_rank = self.rank_of[shards.behind]
-        self._move(shards.behind, self.rank_of[shards.ahead])
-        self._move(shards.ahead, slow_rank)
-        self._seeking = (shards.behind, now)
+        slow_rank = self.rank_of[swap.behind]
+        self._move(swap.behind, self.rank_of[swap.ahead])
+        self._move(swap.ahead, slow_rank)
+        self._seeking = (swap.behind, now)
 
     def _move(self, index: int, rank: int) -> None:
         if self.rank_of[index] == rank:
@@ -192,7 +192,7 @@ class ShardReaders:
         return now - self._absent_since.get(rank, now) >= ABSENCE_SECONDS
 
 
-def awaited_shards(trained: Trained) -> list[int]:
+def awaited_data_shards(trained: Trained) -> list[int]:
     """Return the data shards for which an update should wait, if they cannot move to a faster worker."""
     return _behind(trained, WARNING_DEVIATIONS)
 

@@ -5,11 +5,15 @@ from dataclasses import dataclass, field
 from typing import Self
 
 from backupsync.protocol.wire.messages import DataShard, DataShardBatch
-from backupsync_aggregator.round.features.streams.stream_states import SavedShard, SavedStream, StateHistory
+from backupsync_aggregator.round.features.streams.stream_states import (
+    SavedDataShard,
+    SavedStream,
+    StateHistory,
+)
 
 
 @dataclass(slots=True)
-class ShardProgress:
+class DataShardProgress:
     """The progress in one data shard. A mini-batch is finished once it is applied or given up."""
 
     position: int = 0
@@ -46,7 +50,7 @@ class ShardProgress:
             self.position += 1
 
 
-class ShardPositions:
+class DataShardPositions:
     """How far training has come in each data shard of a stream, and which mini-batches are handed out.
 
     A ticket is bound to one mini-batch of one data shard when it is first assigned. It keeps that mini-batch
@@ -54,101 +58,103 @@ class ShardPositions:
     only the positions: its unfinished tickets are bound again.
     """
 
-    def __init__(self, shards: list[ShardProgress]) -> None:
-        self.shards = shards
+    def __init__(self, progress: list[DataShardProgress]) -> None:
+        self.progress = progress
         self.batch_of: dict[int, DataShardBatch] = {}
         """What each unfinished ticket stands for."""
 
     @classmethod
     def restored(cls, saved: SavedStream) -> Self:
         """Restore the positions of the data shards in a checkpoint."""
-        return cls([_restored(shard) for _, shard in sorted(saved.shards.items())])
+        return cls([_restored(data_shard) for _, data_shard in sorted(saved.shards.items())])
 
     @classmethod
     def estimated(cls, total: int, finished_batches: int) -> Self:
         """Start `total` data shards, as if the job's finished mini-batches came evenly from all."""
         position = finished_batches // total
-        return cls([ShardProgress(position, position) for _ in range(total)])
+        return cls([DataShardProgress(position, position) for _ in range(total)])
 
     @property
     def total(self) -> int:
         """The number of data shards."""
-        return len(self.shards)
+        return len(self.progress)
 
     def unfinished(self) -> list[int]:
         """Return the indices of the data shards that still have mini-batches to train on."""
-        return [index for index, shard in enumerate(self.shards) if not shard.has_ended]
+        return [index for index, progress in enumerate(self.progress) if not progress.has_ended]
 
     def available(self, index: int, requeued: Collection[int]) -> int | None:
         """Return the next mini-batch of data shard `index`, if any. `requeued` tickets come first."""
-        shard = self.shards[index]
-        again = (number for number, ticket in shard.tickets.items() if ticket in requeued)
-        return min(again, default=next(shard.new_numbers(), None))
+        progress = self.progress[index]
+        again = (number for number, ticket in progress.tickets.items() if ticket in requeued)
+        return min(again, default=next(progress.new_numbers(), None))
 
     def bind(self, ticket: int, index: int, number: int) -> DataShardBatch:
         """Make `ticket` stand for mini-batch `number` of data shard `index`."""
         self._unbind(ticket)
-        self.shards[index].tickets[number] = ticket
+        self.progress[index].tickets[number] = ticket
         self.batch_of[ticket] = DataShardBatch(DataShard(index, self.total), number)
         return self.batch_of[ticket]
 
     def end_at(self, index: int, number: int) -> None:
         """Note that data shard `index` ends before mini-batch `number`, and free the tickets beyond it."""
-        shard = self.shards[index]
-        shard.end = number
-        for ticket in [ticket for later, ticket in shard.tickets.items() if later >= number]:
+        progress = self.progress[index]
+        progress.end = number
+        for ticket in [ticket for later, ticket in progress.tickets.items() if later >= number]:
             self._unbind(ticket)
 
     def begin_pass(self) -> None:
         """Let every data shard go on beyond its end, with equal counts however long each one is."""
-        for shard in self.shards:
-            shard.end = None
-            shard.trained = 0
+        for progress in self.progress:
+            progress.end = None
+            progress.trained = 0
 
     def continue_at(self, index: int, number: int) -> None:
         """Move data shard `index` to `number`, for a worker that chooses its mini-batches itself."""
-        shard = self.shards[index]
-        for ticket in list(shard.tickets.values()):
+        progress = self.progress[index]
+        for ticket in list(progress.tickets.values()):
             self._unbind(ticket)
-        shard.position = number
-        shard.finished.clear()
+        progress.position = number
+        progress.finished.clear()
 
     def note_update(self, applied: Collection[int], unfinished: Collection[int]) -> None:
         """Advance past the tickets that were applied, or that are no longer unfinished, and so given up."""
         for ticket, ((index, _), number) in list(self.batch_of.items()):
             if ticket in applied or ticket not in unfinished:
                 self._unbind(ticket)
-                self.shards[index].finish(number)
-                self.shards[index].trained += ticket in applied
+                self.progress[index].finish(number)
+                self.progress[index].trained += ticket in applied
 
     def divide_again(self, total: int, *, keeps_positions: bool) -> None:
         """Split the stream into `total` data shards. Those that keep no position start at an estimate."""
-        estimate = sum(shard.position for shard in self.shards) // total
-        kept = self.shards[:total] if keeps_positions else []
+        estimate = sum(progress.position for progress in self.progress) // total
+        kept = self.progress[:total] if keeps_positions else []
         bound = self.batch_of
-        self.shards = [*kept, *(ShardProgress(estimate, estimate) for _ in range(total - len(kept)))]
+        self.progress = [*kept, *(DataShardProgress(estimate, estimate) for _ in range(total - len(kept)))]
         self.batch_of = {}
         for ticket, ((index, _), number) in bound.items():
             if index < len(kept):
                 self.bind(ticket, index, number)
 
-    def saved(self, unfinished: Collection[int]) -> dict[int, SavedShard]:
+    def saved(self, unfinished: Collection[int]) -> dict[int, SavedDataShard]:
         """Return each data shard for a checkpoint, in which the `unfinished` tickets count as not read."""
         return dict(enumerate(self._saved(unfinished)))
 
-    def _saved(self, unfinished: Collection[int]) -> Iterator[SavedShard]:
-        for shard in self.shards:
-            progress = ShardProgress(shard.position, finished=set(shard.finished))
-            for number, ticket in shard.tickets.items():
+    def _saved(self, unfinished: Collection[int]) -> Iterator[SavedDataShard]:
+        for progress in self.progress:
+            saved = DataShardProgress(progress.position, finished=set(progress.finished))
+            for number, ticket in progress.tickets.items():
                 if ticket not in unfinished:
-                    progress.finish(number)
-            state = shard.states.before(progress.position)
-            yield SavedShard(progress.position, state, tuple(sorted(progress.finished)), shard.trained)
+                    saved.finish(number)
+            state = progress.states.before(saved.position)
+            yield SavedDataShard(saved.position, state, tuple(sorted(saved.finished)), progress.trained)
 
     def _unbind(self, ticket: int) -> None:
         if (batch := self.batch_of.pop(ticket, None)) is not None:
-            del self.shards[batch.shard.index].tickets[batch.number]
+            del self.progress[batch.shard.index].tickets[batch.number]
 
 
-def _restored(saved: SavedShard) -> ShardProgress:
-    return ShardProgress(saved.position, saved.trained, set(saved.finished), states=StateHistory(saved.state))
+def _restored(saved: SavedDataShard) -> DataShardProgress:
+    return DataShardProgress(
+        saved.position, saved.trained, set(saved.finished), states=StateHistory(saved.state)
+    )

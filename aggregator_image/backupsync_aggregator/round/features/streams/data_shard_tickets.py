@@ -7,7 +7,7 @@ from itertools import islice
 from backupsync.protocol.wire.messages import DataShard, DataShardBatch, DataShardReads
 from backupsync.trace import HANDOVER_EVENT
 from backupsync_aggregator.round.features.states import DataShardsState
-from backupsync_aggregator.round.features.streams.data_shard_positions import ShardPositions
+from backupsync_aggregator.round.features.streams.data_shard_positions import DataShardPositions
 from backupsync_aggregator.round.state import State
 from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerState
 
@@ -18,10 +18,10 @@ def take_tickets(state: State, ranks: Collection[int], count: int, held: Iterabl
     The ranks get equally many, counting the tickets in `held`, which they already have. A rank with several
     data shards reads the one that has been trained on least.
     """
-    shards = state.streams.shards
-    assert shards is not None
-    positions = shards.positions
-    rank_of = shards.readers.rank_of
+    data_shards = state.streams.data_shards
+    assert data_shards is not None
+    positions = data_shards.positions
+    rank_of = data_shards.handovers.rank_of
     load = Counter(reader_of(state, ticket) for ticket in held)
     readable = [index for index, rank in enumerate(rank_of) if rank in ranks]
     tickets: list[int] = []
@@ -37,17 +37,17 @@ def take_tickets(state: State, ranks: Collection[int], count: int, held: Iterabl
             break
         *_, index, number = min(choices)
         unbound = min(requeued - positions.batch_of.keys(), default=state.tickets.next)
-        ticket = state.tickets.take_exactly(positions.shards[index].tickets.get(number, unbound))
+        ticket = state.tickets.take_exactly(positions.progress[index].tickets.get(number, unbound))
         positions.bind(ticket, index, number)
         load[rank_of[index]] += 1
         tickets.append(ticket)
     return tickets
 
 
-def _handed_out(positions: ShardPositions, index: int, requeued: Collection[int] = ()) -> int:
+def _handed_out(positions: DataShardPositions, index: int, requeued: Collection[int] = ()) -> int:
     """Count the mini-batches of data shard `index` that were trained on or are assigned to a worker."""
-    shard = positions.shards[index]
-    return shard.trained + sum(ticket not in requeued for ticket in shard.tickets.values())
+    progress = positions.progress[index]
+    return progress.trained + sum(ticket not in requeued for ticket in progress.tickets.values())
 
 
 def next_ticket(state: State, worker: WorkerState) -> int | None:
@@ -58,72 +58,74 @@ def next_ticket(state: State, worker: WorkerState) -> int | None:
 
 def reader_of(state: State, ticket: int) -> int | None:
     """Return the rank that reads the ticket's data shard, or None if the ticket is not bound yet."""
-    shards = state.streams.shards
-    assert shards is not None
-    batch = shards.positions.batch_of.get(ticket)
-    return None if batch is None else shards.readers.rank_of[batch.shard.index]
+    data_shards = state.streams.data_shards
+    assert data_shards is not None
+    batch = data_shards.positions.batch_of.get(ticket)
+    return None if batch is None else data_shards.handovers.rank_of[batch.shard.index]
 
 
 def has_data(state: State, rank: int | None = None) -> bool:
     """Whether a mini-batch is left in the data shards that `rank` reads, or in any if it is None."""
-    shards = state.streams.shards
-    assert shards is not None
+    data_shards = state.streams.data_shards
+    assert data_shards is not None
     requeued = set(state.tickets.returned)
-    indices = range(shards.positions.total) if rank is None else shards.readers.shards_of(rank)
-    return any(shards.positions.available(index, requeued) is not None for index in indices)
+    indices = (
+        range(data_shards.positions.total) if rank is None else data_shards.handovers.data_shards_of(rank)
+    )
+    return any(data_shards.positions.available(index, requeued) is not None for index in indices)
 
 
 def describe_reads(state: State, worker: WorkerState, assignment: Assignment) -> DataShardReads | None:
     """Return what a worker must read of a sharded stream, and trace any data shard that it takes over."""
-    shards = state.streams.shards
-    if shards is None:
+    data_shards = state.streams.data_shards
+    if data_shards is None:
         return None
-    positions = shards.positions
+    positions = data_shards.positions
     batches = {ticket: positions.batch_of[ticket] for ticket in assignment.tickets}
-    own = shards.readers.shards_of(worker.member.rank)
+    own = data_shards.handovers.data_shards_of(worker.member.rank)
     held = tuple(DataShard(index, positions.total) for index in own)
-    opened = shards.opened.get(worker.member, set()).intersection(held)
-    shards.opened[worker.member] = opened
+    opened = data_shards.opened.get(worker.member, set()).intersection(held)
+    data_shards.opened[worker.member] = opened
     states: dict[int, bytes] = {}
-    for ticket, (shard, number) in batches.items():
-        _record_handover(state, shards, worker, shard.index)
-        saved = positions.shards[shard.index].states.before(number)
-        has_state_already = any(batches[other].shard == shard for other in states)
-        if saved is not None and shard not in opened and not has_state_already:
+    for ticket, (data_shard, number) in batches.items():
+        _record_handover(state, data_shards, worker, data_shard.index)
+        saved = positions.progress[data_shard.index].states.before(number)
+        has_state_already = any(batches[other].shard == data_shard for other in states)
+        if saved is not None and data_shard not in opened and not has_state_already:
             states[ticket] = saved.data
     return DataShardReads(
         batches=batches,
         following=_following(positions, own, state.read_ahead),
         held=held,
         states=states,
-        trial=None if states else _trial_state(shards, batches[assignment.ticket]),
-        passes=shards.passes if state.spec.training.epochs is None else None,
+        trial=None if states else _trial_state(data_shards, batches[assignment.ticket]),
+        passes=data_shards.passes if state.spec.training.epochs is None else None,
     )
 
 
-def _following(positions: ShardPositions, indices: list[int], count: int) -> tuple[DataShardBatch, ...]:
+def _following(positions: DataShardPositions, indices: list[int], count: int) -> tuple[DataShardBatch, ...]:
     """Predict the next `count` new mini-batches that are handed out of these data shards."""
     choices = sorted(
         (_handed_out(positions, index) + earlier, index, number)
         for index in indices
-        for earlier, number in enumerate(islice(positions.shards[index].new_numbers(), count))
+        for earlier, number in enumerate(islice(positions.progress[index].new_numbers(), count))
     )
     return tuple(
         DataShardBatch(DataShard(index, positions.total), number) for _, index, number in choices[:count]
     )
 
 
-def _trial_state(shards: DataShardsState, batch: DataShardBatch) -> bytes | None:
-    if shards.trial_index != batch.shard.index:
+def _trial_state(data_shards: DataShardsState, batch: DataShardBatch) -> bytes | None:
+    if data_shards.trial_index != batch.shard.index:
         return None
-    saved = shards.positions.shards[batch.shard.index].states.before(batch.number)
+    saved = data_shards.positions.progress[batch.shard.index].states.before(batch.number)
     return None if saved is None else saved.data
 
 
-def _record_handover(state: State, shards: DataShardsState, worker: WorkerState, index: int) -> None:
+def _record_handover(state: State, data_shards: DataShardsState, worker: WorkerState, index: int) -> None:
     rank = worker.member.rank
-    previous = shards.last_readers.get(index, index)
-    shards.last_readers[index] = rank
+    previous = data_shards.last_readers.get(index, index)
+    data_shards.last_readers[index] = rank
     if previous != rank:
-        shards.unconfirmed.add((rank, index))
+        data_shards.unconfirmed.add((rank, index))
         state.note_member(worker, HANDOVER_EVENT, f"it continues data shard {index} of worker {previous}")

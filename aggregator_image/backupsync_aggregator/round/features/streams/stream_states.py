@@ -28,8 +28,8 @@ class SavedState:
 
 
 @dataclass(frozen=True, slots=True)
-class SavedShard:
-    """A checkpoint's record of how far one data shard (a part of a streamed dataset) has been trained on."""
+class SavedDataShard:
+    """A checkpoint's record of how far one data shard has been trained on."""
 
     position: int
     """The first mini-batch that is still to be trained on. Earlier ones are applied or given up."""
@@ -38,7 +38,7 @@ class SavedShard:
     finished: tuple[int, ...]
     """The later mini-batches that are already applied or given up."""
     trained: int
-    """How many mini-batches from this shard of a streamed dataset have been part of an update."""
+    """How many of its mini-batches have been part of an update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,8 +46,8 @@ class SavedStream:
     """What a checkpoint holds in order to continue a streamed dataset: its saved states and positions."""
 
     shared: SavedState | None = None
-    shards: dict[int, SavedShard] = field(default_factory=dict)
-    """The progress in each part (shard) of the streamed dataset, by index."""
+    shards: dict[int, SavedDataShard] = field(default_factory=dict)
+    """The progress in each data shard, by index."""
     total: int | None = None
     """The number of data shards; None if all workers share the stream."""
     is_exact: bool | None = None

@@ -23,7 +23,7 @@ _ORDER_REMEDY: Final = (
     "after its shuffle(); or give each worker its own part with a method shard(rank, total), which may "
     "return self if the stream samples at random"
 )
-_SHARD_REMEDY: Final = (
+_DATA_SHARD_REMEDY: Final = (
     "let shard(rank, total) divide the data by its arguments, and shuffle before that only with a generator "
     "that has its own seed; if the stream samples at random, return self"
 )
@@ -33,7 +33,7 @@ def on_state(state: State, event: events.StreamStateTaken) -> None:
     """Store a stream's `state_dict` that a worker has sent, for workers that join later and checkpoints."""
     if state.roster.get(event.member) is None:
         return
-    if event.is_shard:
+    if event.is_data_shard:
         data_shard_reports.on_state(state, event)
     else:
         state.streams.shared.add(SavedState(event.first, event.data), _first_unfinished(state))
@@ -42,19 +42,21 @@ def on_state(state: State, event: events.StreamStateTaken) -> None:
 def on_start(state: State, event: events.StreamStarted) -> None:
     """Record the hashes of a stream's first examples, and compare them with those of another worker."""
     starts = state.streams.starts
-    shards = state.streams.shards
-    if event.shard is not None and (shards is None or event.shard.total != shards.positions.total):
+    data_shards = state.streams.data_shards
+    if event.data_shard is not None and (
+        data_shards is None or event.data_shard.total != data_shards.positions.total
+    ):
         return
-    starts.add(SHARED if event.shard is None else event.shard.index, event.digests, event.seeds)
+    starts.add(SHARED if event.data_shard is None else event.data_shard.index, event.digests, event.seeds)
     if event.extent == "growing" or not starts.is_comparable:
         return
     other = starts.latest
     starts.latest = event
     if other is None:
         return
-    if event.shard is None:
+    if event.data_shard is None:
         _compare_orders(state, other, event)
-    elif shards is not None and shards.obstacle != "samples":
+    elif data_shards is not None and data_shards.obstacle != "samples":
         _compare_data_shards(state, other, event)
 
 
@@ -71,16 +73,16 @@ def _compare_orders(state: State, first: events.StreamStarted, second: events.St
 
 
 def _compare_data_shards(state: State, first: events.StreamStarted, second: events.StreamStarted) -> None:
-    if first.shard is None or second.shard is None or first.shard == second.shard:
+    if first.data_shard is None or second.data_shard is None or first.data_shard == second.data_shard:
         return
     shared = overlap(first.digests, second.digests)
-    fact = f"data shards {first.shard.index} and {second.shard.index} have"
+    fact = f"data shards {first.data_shard.index} and {second.data_shard.index} have"
     if shared == "most" and state.spec.training.epochs is not None:
         fact += " the same examples, so an epoch would train on them several times"
-        on_wrong_data(state, events.WrongData(fact, _SHARD_REMEDY))
+        on_wrong_data(state, events.WrongData(fact, _DATA_SHARD_REMEDY))
     elif shared != "none":
         fact += " examples in common, so some are repeated, and others may never be used"
-        warn_once(state, reasons.DATA_DIFFERS, fact, f"unless they repeat on purpose, {_SHARD_REMEDY}")
+        warn_once(state, reasons.DATA_DIFFERS, fact, f"unless they repeat on purpose, {_DATA_SHARD_REMEDY}")
 
 
 def unchecked_start(state: State, rank: int) -> StreamStart | None:
@@ -121,15 +123,21 @@ def _first_unfinished(state: State) -> int:
 
 def saved(state: State, given_up: GivenUp) -> SavedStream:
     """Return a stream's states and positions for a checkpoint. A resumed job retries the `given_up`."""
-    shards = state.streams.shards
+    data_shards = state.streams.data_shards
     starts = copy(state.streams.starts.digests)
     seeds = dict(state.streams.starts.seeds)
-    if shards is None:
+    if data_shards is None:
         return SavedStream(state.streams.shared.before(_first_unfinished(state)), starts=starts, seeds=seeds)
     unfinished = {*state.unfinished_tickets(), *chain.from_iterable(given_up)}
-    positions = shards.positions
+    positions = data_shards.positions
     return SavedStream(
-        None, positions.saved(unfinished), positions.total, shards.is_exact, shards.passes, starts, seeds
+        None,
+        positions.saved(unfinished),
+        positions.total,
+        data_shards.is_exact,
+        data_shards.passes,
+        starts,
+        seeds,
     )
 
 
@@ -140,14 +148,18 @@ def position_loss(state: State) -> str:
         return "the script reads its own data" if is_script and state.iteration else ""
     if not state.batching.streamed:
         return ""
-    shards = state.streams.shards
-    if shards is None:
+    data_shards = state.streams.data_shards
+    if data_shards is None:
         return "" if state.streams.shared.before(_first_unfinished(state)) else _NO_STATE
-    positions = shards.positions
-    unfinished = (positions.shards[index] for index in positions.unfinished())
-    if any(shard.position and not shard.states.before(shard.position) for shard in unfinished):
+    positions = data_shards.positions
+    unfinished = (positions.progress[index] for index in positions.unfinished())
+    if any(progress.position and not progress.states.before(progress.position) for progress in unfinished):
         return _NO_STATE
-    return "" if shards.is_exact else "the state of a data shard is not known to restore its examples exactly"
+    return (
+        ""
+        if data_shards.is_exact
+        else "the state of a data shard is not known to restore its examples exactly"
+    )
 
 
 def start_for(state: State, worker: WorkerState, assignment: Assignment) -> bytes | None:
@@ -172,8 +184,8 @@ def note_ending(state: State, ending: Ending) -> None:
     """Note whether the stream, or a data shard, that has ended in a worker can begin again."""
     if ending == "no-restart":
         state.streams.cannot_restart = True
-    elif ending == "pass" and state.streams.shards is not None:
-        state.streams.shards.has_next_pass = True
+    elif ending == "pass" and state.streams.data_shards is not None:
+        state.streams.data_shards.has_next_pass = True
 
 
 def on_exhausted(state: State, worker: WorkerState, assignment: Assignment) -> None:
@@ -189,7 +201,7 @@ def on_exhausted(state: State, worker: WorkerState, assignment: Assignment) -> N
 def _is_shared(state: State) -> bool:
     """Whether all workers read the same stream, so that a mini-batch exists for all of them or for none."""
     streams = state.streams
-    return state.batching.streamed and streams.shards is None and not streams.has_reported_shard
+    return state.batching.streamed and streams.data_shards is None and not streams.has_reported_data_shard
 
 
 def _compare_lengths(state: State) -> None:

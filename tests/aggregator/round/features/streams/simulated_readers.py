@@ -145,7 +145,7 @@ class Simulation:
             self.readers[rank, batch.shard] = Reader(batch.shard, size, self.buffer_size, *place)
         seeks = restores + (reads.trial is not None)
         if seeks:
-            self.job.on(events.ShardRestored(assigned.member, batch.shard, is_exact=not self.buffer_size))
+            self.job.on(events.DataShardRestored(assigned.member, batch.shard, is_exact=not self.buffer_size))
         reader = self.readers[rank, batch.shard]
         self.examples_of[rank, assigned.ticket] = reader.read(batch.number)
         if self.job.now >= reader.state_due_at:

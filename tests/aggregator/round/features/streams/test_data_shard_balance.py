@@ -6,8 +6,8 @@ import pytest
 from message_facts import mentions
 
 from backupsync_aggregator.round.features.streams.data_shard_handovers import (
+    DataShardHandovers,
     Policy,
-    ShardReaders,
     is_far_behind,
 )
 
@@ -115,18 +115,18 @@ def test_a_job_that_ends_before_a_handover_is_worth_its_buffer_warns_at_its_end(
 
 def test_a_short_evaluation_does_not_make_its_worker_look_slow():
     def slow_shard_after(seconds):
-        readers = ShardReaders(3)
+        readers = DataShardHandovers(3)
         for now in range(seconds):
             readers.note_training({0, 2}, now)
             readers.note_update({0: 1, 2: 1}, now)
-        return readers.slow_shard({0: seconds, 1: 0, 2: seconds})
+        return readers.slow_data_shard({0: seconds, 1: 0, 2: seconds})
 
     assert slow_shard_after(59) is None
     assert slow_shard_after(150) == 1
 
 
 def test_a_data_shard_that_is_catching_up_is_not_moved_again():
-    readers = ShardReaders(3)
+    readers = DataShardHandovers(3)
     for _ in range(100):
         readers.note_update({0: 1, 1: 1}, 0)
     assert readers.due_exchange({0: 100, 1: 300, 2: 300}, Policy(True, False, 32), 0) is None

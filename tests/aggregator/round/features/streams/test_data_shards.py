@@ -34,7 +34,7 @@ def reads(job, who) -> list[tuple[int, int]]:
 
 
 def send_state(job, rank, first, shard=None):
-    job.on(events.StreamStateTaken(member(rank), first, b"%d" % first, is_shard=True, shard=shard))
+    job.on(events.StreamStateTaken(member(rank), first, b"%d" % first, is_data_shard=True, data_shard=shard))
 
 
 def origin_of(job) -> Origin:
@@ -108,7 +108,7 @@ def test_a_lost_workers_data_shard_waits_for_the_replacement_and_then_goes_to_a_
     assigned = job.assignments[member(taker)]
     assert reads(job, taker) == [(2, 1)]
     assert assigned.data_shards.states == {assigned.ticket: b"1"}
-    job.on(events.ShardRestored(member(taker), DataShard(2, 3), is_exact=False))
+    job.on(events.DataShardRestored(member(taker), DataShard(2, 3), is_exact=False))
     assert handovers(job, INEXACT_HANDOVER_EVENT) == [taker]
 
     job.push(0, 1)
@@ -300,9 +300,9 @@ def test_the_count_of_a_worker_that_chooses_its_own_mini_batches_is_followed():
     job = sharded_job(2, mobility="other-dataset")
     send_state(job, 1, 10)
     send_state(job, 1, 12)
-    job.on(events.ShardRead(member(1), job.assignments[member(1)].ticket, 11))
+    job.on(events.DataShardBatchRead(member(1), job.assignments[member(1)].ticket, 11))
     job.push(0, 1)
-    job.on(events.ShardRead(member(1), job.assignments[member(1)].ticket, 12))
+    job.on(events.DataShardBatchRead(member(1), job.assignments[member(1)].ticket, 12))
     job.push(1)
     saved = job.round.stream.shards
     assert (saved[1].position, saved[1].state.data, saved[0].state) == (11, b"10", None)
