@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.analysis.waiting.losses import BLOCK
+from backupsync.analysis.waiting.lost_time import BLOCK
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync_client.simulate import JobShape
 

@@ -15,7 +15,7 @@ pytest.importorskip("cosmic_ray")
 @pytest.mark.parametrize(
     ("source", "tests"),
     [
-        ("backupsync/analysis/waiting/losses.py", "tests/backupsync/analysis/waiting"),
+        ("backupsync/analysis/waiting/lost_time.py", "tests/backupsync/analysis/waiting"),
         ("backupsync/analysis/balancing.py", "tests/backupsync/analysis/test_balancing.py"),
         ("aggregator_image/backupsync_aggregator/round", "tests/aggregator/round"),
     ],

@@ -2,7 +2,7 @@
 
 It compares only durations, each of which a rank has measured on its own clock or its own GPU.
 
-For each block of iterations, `losses` first finds the ranks that are slow throughout. The waiting of each
+For each block of iterations, `lost_time` first finds the ranks that are slow throughout. The waiting of each
 iteration is then divided among its latest ranks, in proportion to the seconds that `late_step` finds for
 each of their causes. The sums make one `Waiting` line of the trace, which `totals` adds up.
 """
@@ -16,7 +16,7 @@ from msgspec import UNSET, structs
 
 from backupsync.analysis.waiting.causes import SLOW_MACHINE
 from backupsync.analysis.waiting.late_step import causes_of
-from backupsync.analysis.waiting.losses import BLOCK, NO_STEPS, LossMeter, ends_block
+from backupsync.analysis.waiting.lost_time import BLOCK, NO_STEPS, LossMeter, ends_block
 from backupsync.analysis.waiting.occupied_backups import Arrivals
 from backupsync.analysis.waiting.slow_ranks import ALLOCATOR_SHARE, STANDS_OUT, UNEXPLAINED, Slowness
 from backupsync.analysis.waiting.steps import Step, Steps, excess_of, lower_quartile, ranks_in, usual_step

@@ -4,7 +4,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.analysis.waiting.causes import CAUSES
-from backupsync.analysis.waiting.losses import BLOCK
+from backupsync.analysis.waiting.lost_time import BLOCK
 from backupsync.analysis.waiting.slow_workers import LASTING_SECONDS, SlowWorker
 from backupsync.planner.stragglers import break_even
 from backupsync.planner.stragglers.follow_ups import is_new_process

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from backupsync.analysis.waiting import losses
+from backupsync.analysis.waiting import lost_time as losses
 from backupsync_client.simulate.episodes import Episode, EpisodeFactors
 from backupsync_client.simulate.step_times import BLOCK, Flags, Floats, ProcessId, ScheduledKill, StepTimes
 

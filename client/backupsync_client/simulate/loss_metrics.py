@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from msgspec import structs
 
-from backupsync.analysis.waiting.losses import LossMeter
+from backupsync.analysis.waiting.lost_time import LossMeter
 from backupsync.analysis.waiting.occupied_backups import Arrivals
 from backupsync.analysis.waiting.slow_workers import SlowWorkers
 from backupsync.analysis.waiting.steps import Step, Steps

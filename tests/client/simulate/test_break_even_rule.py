@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from backupsync.analysis.waiting.losses import BLOCK
+from backupsync.analysis.waiting.lost_time import BLOCK
 from backupsync.inject import Profile
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.spec import StragglerSpec

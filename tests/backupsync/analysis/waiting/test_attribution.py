@@ -7,7 +7,7 @@ from message_facts import mentions
 
 from backupsync.analysis.busy_threads import ThreadLoad
 from backupsync.analysis.waiting.attribution import WaitAnalyzer
-from backupsync.analysis.waiting.losses import NO_STEPS
+from backupsync.analysis.waiting.lost_time import NO_STEPS
 from backupsync.analysis.waiting.steps import Step
 from backupsync.analysis.waiting.totals import WaitingTotals, name_ranks
 from backupsync.ddp.timeline import Pass, Timeline, Work

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from backupsync.analysis.waiting.losses import BLOCK, LossMeter, ends_block
+from backupsync.analysis.waiting.lost_time import BLOCK, LossMeter, ends_block
 from backupsync.analysis.waiting.slow_workers import CONFIRMING_BLOCKS, CONFIRMING_SECONDS, SlowWorkers
 from backupsync.analysis.waiting.steps import Step
 from backupsync.trace import Loss
