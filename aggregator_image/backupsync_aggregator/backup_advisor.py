@@ -62,7 +62,7 @@ class BackupAdvisor:
         # A single gradient gives no noise estimate, so assume the worst if only one may be left.
         noise = self._noise_scale() if min(collector.workers, collector.machines - 1) > 1 else MAX_NOISE_SCALE
         advice = advise(collector.stats(), collector.machines, noise, spec.training, spec.reference_workers)
-        advice = advice.from_(spec.aggregation.below_quorum.minimum)
+        advice = advice.with_fewest(spec.aggregation.below_quorum.minimum)
         current = advice.of(collector.workers)
         best = advice.best
         assert current is not None

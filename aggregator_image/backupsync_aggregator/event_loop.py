@@ -181,7 +181,7 @@ class EventLoop:
         assert parts.shards is not None
         _log.error("%s", why)
         parts.executor.abort()
-        parts.shards.loss = why
+        parts.shards.lost_shard = why
         self._ended_at = None
         poller.register(parts.wake.fileno(), zmq.POLLIN)
         while not self._done():

@@ -23,7 +23,7 @@ from backupsync.spec import JobSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
-from backupsync_aggregator.checkpoints.ownership import epoch_to_claim, nothing_to_resume
+from backupsync_aggregator.checkpoints.ownership import nothing_to_resume, number_to_claim
 from backupsync_aggregator.ddp.service import serve_ddp_job
 from backupsync_aggregator.memory_reporter import MemoryReporter
 from backupsync_aggregator.network.transport import CannotBind
@@ -86,7 +86,7 @@ def _serve(launch: AggregatorLaunch) -> int:
 def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:
     """Open and claim the job's checkpoint directory, which fences earlier aggregators."""
     if (path := launch.checkpoint_directory) is None:
-        return Claim(None, followed=False)
+        return Claim(None, has_predecessor=False)
     if launch.resumed_by and not (is_store_url(path) or is_dir(Path(path))):
         raise nothing_to_resume(launch.uid, path)  # before a mistyped directory is created
     kept = (spec.checkpoint.keep, spec.checkpoint.keep_every_seconds)
@@ -95,23 +95,23 @@ def _claim(launch: AggregatorLaunch, spec: JobSpec) -> Claim:
         directory = (
             CheckpointStore(path, *kept) if is_store_url(path) else CheckpointDirectory(Path(path), *kept)
         )
-        followed = directory.highest_claim()
-        epoch = epoch_to_claim(directory, claimant, launch.epoch)
-        if launch.resumed_by and not followed:
+        highest = directory.highest_claim()
+        number = number_to_claim(directory, claimant, launch.epoch)
+        if launch.resumed_by and not highest:
             raise nothing_to_resume(launch.uid, path)
-        directory.claim(epoch, claimant.text(socket.gethostname()))
+        directory.claim(number, claimant.text(socket.gethostname()))
     except StoreError:
         raise
     except CheckpointError as error:
         raise CannotWrite(str(error)) from error
-    return Claim(directory, followed > 0, epoch)
+    return Claim(directory, highest > 0, number)
 
 
 def _with_trace_of(launch: AggregatorLaunch, claim: Claim) -> AggregatorLaunch:
-    """Name the trace after the claimed epoch, so that it sorts after those of a job that is resumed."""
-    if launch.trace_file is None or not (launch.resumed_by and claim.epoch):
+    """Name the trace after the claim's number, so that it sorts after those of a job that is resumed."""
+    if launch.trace_file is None or not (launch.resumed_by and claim.number):
         return launch
-    trace = Path(launch.trace_file).with_name(trace_file(claim.epoch))
+    trace = Path(launch.trace_file).with_name(trace_file(claim.number))
     return structs.replace(launch, trace_file=str(trace))
 
 

@@ -113,7 +113,7 @@ class Advice(Struct, frozen=True, kw_only=True, rename="camel"):
         )
         return next(split for split in self.divisions if split.speed >= min_speed)
 
-    def from_(self, fewest: int) -> "Advice":
+    def with_fewest(self, fewest: int) -> "Advice":
         """Return a copy of this advice that recommends no split with fewer than `fewest` workers (N)."""
         return structs.replace(self, fewest=min(self.machines, max(self.fewest, fewest)))
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
 PATTERN: Final = r"checkpoint-(\d{8,})-epoch-(\d{8,})(?:-(\d+))?"
-"""The groups are the iteration, the aggregator's epoch and, if that name was taken, a counter."""
+"""The groups are the iteration, the claim's number and, if that name was taken, a counter."""
 UID_PATTERN: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 """Matches a job's UID, after which its directory on a checkpoint volume is named."""
 STATE: Final = "state.safetensors"
@@ -43,9 +43,9 @@ _RESUMING: Final = ", resuming "
 
 
 class CheckpointKey(NamedTuple):
-    """Orders checkpoints by the aggregator's epoch first, since its own descend from earlier ones'."""
+    """Orders checkpoints by their claim's number first, since an aggregator's descend from earlier ones'."""
 
-    epoch: int
+    claim: int
     iteration: int
     again: int = 0
     """Tells apart one aggregator's checkpoints of the same iteration; 0 for the first."""
@@ -56,18 +56,18 @@ class CheckpointKey(NamedTuple):
         match = re.fullmatch(PATTERN, name)
         if match is None:
             return None
-        iteration, epoch, again = (int(part or 0) for part in match.groups())
-        return cls(epoch, iteration, again)
+        iteration, claim, again = (int(part or 0) for part in match.groups())
+        return cls(claim, iteration, again)
 
     @property
     def name(self) -> str:
         """The name of the checkpoint's directory."""
-        name = f"checkpoint-{self.iteration:08d}-epoch-{self.epoch:08d}"
+        name = f"checkpoint-{self.iteration:08d}-epoch-{self.claim:08d}"
         return f"{name}-{self.again}" if self.again else name
 
     def with_unused_name(self, taken: Iterable["CheckpointKey"]) -> Self:
         """Return this key with its counter `again` set so that its directory name is not among `taken`."""
-        counters = (key.again for key in taken if (key.epoch, key.iteration) == (self.epoch, self.iteration))
+        counters = (key.again for key in taken if (key.claim, key.iteration) == (self.claim, self.iteration))
         return self._replace(again=max(counters, default=-1) + 1)
 
 
@@ -123,25 +123,25 @@ def complete_checkpoints(files: Iterable[str]) -> list[CheckpointKey]:
     return sorted(filter(None, map(CheckpointKey.of, folders)), reverse=True)
 
 
-def claim_file(epoch: int) -> str:
+def claim_file(number: int) -> str:
     """Return the name of the file that an aggregator creates to take over the checkpoint directory."""
-    return f"epoch-{epoch:08d}.json"
+    return f"epoch-{number:08d}.json"
 
 
-def claimed_epochs(names: Iterable[str]) -> list[int]:
-    """Return the epochs of the claim files among `names`, ascending."""
+def claim_numbers(names: Iterable[str]) -> list[int]:
+    """Return the numbers of the claim files among `names`, ascending."""
     matches = (re.fullmatch(r"epoch-(\d{8,})\.json", name) for name in names)
     return sorted(int(match[1]) for match in matches if match)
 
 
 def highest_claim(names: Iterable[str]) -> int:
-    """Return the highest epoch of the claim files among `names`, or 0."""
-    return max(claimed_epochs(names), default=0)
+    """Return the highest number of the claim files among `names`, or 0."""
+    return max(claim_numbers(names), default=0)
 
 
-def trace_file(epoch: int) -> str:
+def trace_file(number: int) -> str:
     """Return the name of an aggregator's trace file on a cluster. Sorted by name, they form one trace."""
-    return f"trace-epoch-{epoch:08d}.jsonl"
+    return f"trace-epoch-{number:08d}.jsonl"
 
 
 def state_key_prefix(role: str) -> str:

@@ -45,4 +45,4 @@ class Retention(NamedTuple):
 
 def _distinct(keys: Iterable[CheckpointKey]) -> list[CheckpointKey]:
     """Return the checkpoints oldest first, keeping only the last that one aggregator wrote per iteration."""
-    return list({(key.epoch, key.iteration): key for key in sorted(keys)}.values())
+    return list({(key.claim, key.iteration): key for key in sorted(keys)}.values())

@@ -121,7 +121,7 @@ class Decider:
             self.policy.latest[rank] = arrival
             open_pass.arrived.add(rank)
             open_pass.ready_ranks[worker] += 1
-            if open_pass.ready_ranks[worker] == self.processes and self.policy.pushes:
+            if open_pass.ready_ranks[worker] == self.processes and self.policy.permits_unasked:
                 self._on_worker_ready(key, open_pass, now)
 
         if not ready.waits:

@@ -186,7 +186,7 @@ def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: 
     history = decider.history.ranks[rank]
     extra_other_seconds = work[rank].other_seconds - min(other.other_seconds for other in work)
     late_data = extra_other_seconds > _EXPLAINED_SHARE * wait
-    would_skip = history.is_slow or (late_data and decider.policy.pushes)
+    would_skip = history.is_slow or (late_data and decider.policy.permits_unasked)
     if ends_with is not None and would_skip:
         return _in_collective(ends_with, late_data=late_data)
     if flaw := _data_flaw(update, decider):
@@ -196,7 +196,7 @@ def _cause(update: Update, decider: Decider, rank: int, wait: float, ends_with: 
         return Remark(reasons.DATA_NOT_SHUFFLED, fact, _SHUFFLE)
     if not decider.backups:  # nobody expects a skip, and the time breakdown names the cause
         return None
-    if rank in update.skips or rank in decider.policy.asking or decider.policy.pushes:
+    if rank in update.skips or rank in decider.policy.asking or decider.policy.permits_unasked:
         return None  # it skips, or may do so
     if not any(pass_.avoidable for pass_ in work[rank].passes):
         return None  # a rank that cannot skip has said why

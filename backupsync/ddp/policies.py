@@ -30,7 +30,7 @@ class Arrival(NamedTuple):
 class Policy(ABC):
     """Chooses the passes to skip. `workers` is N + b. With b = 0, it predicts what one backup would do."""
 
-    pushes: ClassVar[bool] = False
+    permits_unasked: ClassVar[bool] = False
     """Whether any late rank is sent a permission to skip, without having asked."""
 
     def __init__(self, history: History, workers: int) -> None:
@@ -166,7 +166,7 @@ class IterationTime(Policy):
     after N other workers. This covers a slow rank that is on time only because it skipped earlier passes.
     """
 
-    pushes = True
+    permits_unasked = True
 
     def plan(self) -> None:
         """Make the last iteration's slow ranks ask before each backward pass whether to skip it."""

@@ -25,7 +25,7 @@ from backupsync.protocol.wire.frames import Buffer, Rejected, decode, encode
 from backupsync.protocol.wire.messages import Outcome, Reason, RefusalCode, Refused
 from backupsync.reasons import Remark
 from backupsync.spec import SkipPolicy
-from backupsync.trace import Gradient, Iteration, Line, Loss, Membership, Noticed
+from backupsync.trace import Gradient, Iteration, Line, LostTime, Membership, Noticed
 
 _MAX_CHALLENGES: Final = 4096
 """The most authentication handshakes with ranks that may be in progress at a time."""
@@ -52,7 +52,7 @@ class RankServer:
         self,
         uid: str,
         key: bytes,
-        epoch: int,
+        aggregator_attempt: int,
         *,
         processes: int,
         send: Callable[[bytes, Sequence[Buffer]], bool],
@@ -92,7 +92,9 @@ class RankServer:
         """The unresponsive ranks whose stack has been requested since the job last made progress."""
         self.silent: dict[int, float] = {}
         """The workers that have sent no heartbeat within the timeout, each with its seconds of silence."""
-        self._auth = Authenticator(wire.RankHello, uid, key, epoch, _MAX_CHALLENGES, self._is_member)
+        self._auth = Authenticator(
+            wire.RankHello, uid, key, aggregator_attempt, _MAX_CHALLENGES, self._is_member
+        )
         self._processes = processes
         self._send = send
         self._record = record
@@ -469,22 +471,22 @@ class RankServer:
 
     def _record_waiting(self, now: float) -> None:
         if line := self._waiting.flush(now, self.iteration):
-            self._record(structs.replace(line, losses=self._losses_by_worker(line.losses)))
+            self._record(structs.replace(line, losses=self._lost_time_by_worker(line.losses)))
 
-    def _losses_by_worker(self, losses: Sequence[Loss]) -> tuple[Loss, ...]:
+    def _lost_time_by_worker(self, lost_times: Sequence[LostTime]) -> tuple[LostTime, ...]:
         """Sum the lost time by worker, whose slowest rank gives the cause."""
-        by_worker: dict[int, list[Loss]] = {}
-        for loss in losses:
-            by_worker.setdefault(loss.rank // self._processes, []).append(loss)
+        by_worker: dict[int, list[LostTime]] = {}
+        for lost in lost_times:
+            by_worker.setdefault(lost.rank // self._processes, []).append(lost)
         return tuple(
             structs.replace(
-                max(worker_losses, key=lambda loss: loss.slowdown),
+                max(of_worker, key=lambda lost: lost.slowdown),
                 rank=worker,
                 attempt=self._attempts[worker],
-                seconds=sum(loss.seconds for loss in worker_losses),
-                hidden_seconds=sum(loss.hidden_seconds for loss in worker_losses),
+                seconds=sum(lost.seconds for lost in of_worker),
+                hidden_seconds=sum(lost.hidden_seconds for lost in of_worker),
             )
-            for worker, worker_losses in by_worker.items()
+            for worker, of_worker in by_worker.items()
         )
 
     def _gradient(

@@ -136,7 +136,7 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     own_updates = sums.updates - sums.inherited_updates
     wall_seconds = sums.last.at - sums.start if sums.last else 0.0
     training_seconds = (sums.seconds.mean() or 0.0) * own_updates if sums.resumes else wall_seconds
-    decided = sum(sums.fates.values())
+    decided = sum(sums.outcomes.values())
     inherited_batches = sums.inherited_batches or 0
     handed_out = sums.highest + 1 - sums.unfinished - inherited_batches
     applied = sums.accepted - accumulator.account.missing_batches + accumulator.account.regrouped_batches
@@ -191,7 +191,7 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         if batches_per_epoch and knows_start
         else None,
         coverage_by_pass=coverage_by_pass if knows_coverage and not sums.inherited_updates else [],
-        gradients=dict(sorted(sums.fates.items(), key=lambda item: -item[1])),
+        gradients=dict(sorted(sums.outcomes.items(), key=lambda item: -item[1])),
         staleness=_staleness(sums) if mode == "Async" else None,
         arrivals=[] if mode == "Async" else _arrivals(sums.arrivals, [times for _, times in statistics]),
         curve=_curve(sums),
@@ -265,7 +265,7 @@ def _final(sums: Totals, *, succeeded: bool) -> dict[str, float]:
     """Return the latest metrics. One that was ever evaluated is left out if it has no current result."""
     points = sums.evaluations.points
     evaluated = {name for point in points for name in point.means()}
-    training = sums.said | ({} if sums.loss is None else {"loss": sums.loss})
+    training = sums.last_logged | ({} if sums.loss is None else {"loss": sums.loss})
     is_outdated = succeeded and points and points[-1].iteration < sums.updates
     final = {name: value for name, value in training.items() if name not in evaluated}
     return final if is_outdated else final | sums.evaluated

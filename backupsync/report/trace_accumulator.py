@@ -295,7 +295,7 @@ class Accumulator:
             sums = self._sums
             count = len(group)
             name = reason or outcome
-            sums.fates[name] = sums.fates.get(name, 0) + count
+            sums.outcomes[name] = sums.outcomes.get(name, 0) + count
             rank = sums.ranks.setdefault(number, RankTotals())
             rank.outcomes[outcome] = rank.outcomes.get(outcome, 0) + count
             if not rank.attempts or rank.attempts[-1][1] < attempt:
@@ -338,7 +338,7 @@ class Accumulator:
             if line.noise:
                 sums.noise.add(line.noise)
             if line.logged:
-                sums.said = line.logged
+                sums.last_logged = line.logged
                 values = {name: (value, 1) for name, value in line.logged.items()}
                 sums.logged.add(_point(line, 1, values), averaged)
 

@@ -88,8 +88,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     redistributed_seconds: float = 0.0
     """The total time of the iterations in which live workers computed the mini-batches of missing ones."""
     loss: float | None = None
-    said: dict[str, float] = {}
-    """The metrics that the program logged last."""
+    last_logged: dict[str, float] = field(default_factory=dict, name="said")
     noise: NoiseMeter = field(default_factory=NoiseMeter)
     evaluated: dict[str, float] = {}
     """The metrics of the latest evaluation in the trace, by name; empty if it had no result."""
@@ -99,7 +98,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     sizes: list[tuple[int, int, int]] = []
     """For each change of N or b: the first iteration after it, the new N and the new b."""
     ranks: dict[int, RankTotals] = {}
-    fates: dict[str, int] = {}
+    outcomes: dict[str, int] = field(default_factory=dict, name="fates")
     """The number of gradients that were "accepted", and of the others by reason."""
     batches: dict[str, BatchTotals] = {}
     arrivals: list[Histogram] = []
@@ -137,7 +136,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     @property
     def accepted(self) -> int:
         """The number of accepted gradients."""
-        return self.fates.get("accepted", 0)
+        return self.outcomes.get("accepted", 0)
 
     def line(self, at: float) -> Summary:
         """Shrink the histograms and curves in place, and return the totals as a `summary` line."""
@@ -175,12 +174,12 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
         share = (iteration - self.inherited_updates) / (self.updates - self.inherited_updates)
         self.updates = iteration
         self.loss = None
-        self.said = {}
+        self.last_logged = {}
         if self.evaluations.points and self.evaluations.points[-1].iteration > iteration:
             self.evaluated = {}
         for series in (self.curve, self.logged, self.evaluations):
             series.points = until(series.points, iteration)
-        for counts in (self.fates, *(rank.outcomes for rank in self.ranks.values())):
+        for counts in (self.outcomes, *(rank.outcomes for rank in self.ranks.values())):
             for name, count in counts.items():
                 counts[name] = round(count * share)
         self.data_shard_examples = [examples * share for examples in self.data_shard_examples]

@@ -309,7 +309,7 @@ class Delay(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
     is the rank's lost time divided by the number of ranks."""
 
 
-class Loss(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+class LostTime(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """The time that the job has lost to a worker whose slowness a new pod may cure."""
 
     rank: int
@@ -349,7 +349,7 @@ class Waiting(_Line, tag="waiting", frozen=True, kw_only=True):
     """The part of `loading_seconds` from the start of a data loader to its first batch."""
     worker_start_seconds: float = 0.0
     """The part of `loader_start_seconds` spent starting the DataLoader's worker processes."""
-    losses: tuple[Loss, ...] = ()
+    losses: tuple[LostTime, ...] = ()
     """The time that the job has lost to each currently slow worker, in the iterations that this line
     analyzes."""
     elapsed_seconds: float | UnsetType = UNSET

@@ -40,46 +40,46 @@ def main(job_in):
     return job
 
 
-def from_(source, iteration=4, *, continues=True):
+def with_fewest(source, iteration=4, *, continues=True):
     return {"from": {"path": source.location, "iteration": iteration, "continue": continues}}
 
 
 def test_a_branch_restarts_from_its_own_checkpoints_after_its_source_is_deleted(main, job_in):
-    branch = job_in("branch").start(**from_(main))
+    branch = job_in("branch").start(**with_fewest(main))
     assert branch.resumed_at() == 4
     assert branch.listed == ([4], [])
     branch.aggregator.stop()
     shutil.rmtree(main.out)
 
-    assert branch.start(**from_(main)).resumed_at() == 4
+    assert branch.start(**with_fewest(main)).resumed_at() == 4
     branch.train(1)
     branch.aggregator.stop()
-    assert branch.start(**from_(main)).resumed_at() == 5
+    assert branch.start(**with_fewest(main)).resumed_at() == 5
     assert not warnings(branch.finish(1))
     assert distance(load_file(branch.out / MODEL)) == 0.06
 
 
 def test_an_iteration_alone_gives_the_weights_and_starts_at_zero(main, job_in):
-    job = job_in("warm").start(**from_(main, 3, continues=False))
+    job = job_in("warm").start(**with_fewest(main, 3, continues=False))
     assert job.resumed_at() == 0
     assert distance(load_file(job.out / INITIAL)) == 0.03
 
 
 def test_an_abandoned_checkpoint_can_be_branched(main, job_in):
     assert main.start(resumeIteration=3).resumed_at() == 3
-    assert job_in("branch").start(**from_(main, 5)).resumed_at() == 5
+    assert job_in("branch").start(**with_fewest(main, 5)).resumed_at() == 5
     assert main.listed == ([3], [4, 5, 6])
 
 
 def test_a_branch_takes_over_the_starting_weights_or_warns_that_they_are_missing(main, job_in):
     tuned = job_in("tuned").start({"initFrom": str(main.out / MODEL)}).join()
     tuned.train(4)
-    branch = job_in("branch").start(**from_(tuned))
+    branch = job_in("branch").start(**with_fewest(tuned))
     assert branch.resumed_at() == 4
     assert (branch.out / INITIAL).read_bytes() == (tuned.out / INITIAL).read_bytes()
 
     (tuned.out / INITIAL).unlink()
-    assert "StartingWeightsMissing" in warnings(job_in("other").start(**from_(tuned)).join().train(1))
+    assert "StartingWeightsMissing" in warnings(job_in("other").start(**with_fewest(tuned)).join().train(1))
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_a_branch_takes_over_the_starting_weights_or_warns_that_they_are_missing
 def test_a_branch_that_cannot_continue_is_refused_and_writes_nothing(
     main, job_in, training, iteration, facts
 ):
-    branch = job_in("branch").start(training, **from_(main, iteration))
+    branch = job_in("branch").start(training, **with_fewest(main, iteration))
     assert branch.aggregator.exit_code() == Exit.BAD_INPUT
     assert mentions(branch.error, *facts)
     assert branch.files == {}
@@ -113,7 +113,7 @@ def test_a_checkpoint_that_is_deleted_during_the_read_is_read_whole_or_reported(
         return result
 
     monkeypatch.setattr(reader, name, read_and_rotate)
-    branch = job_in("branch").start(**from_(main))
+    branch = job_in("branch").start(**with_fewest(main))
     if is_store:
         assert branch.aggregator.exit_code() == Exit.BAD_INPUT
         assert mentions(branch.error, "iteration 4 was deleted while it was read", "3, 5, 6", "suspend")

@@ -10,7 +10,7 @@ from backupsync.runtime.exit_codes import NO_CHECKPOINT, Exit
 from backupsync.trace import read_trace
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
-from backupsync_aggregator.checkpoints.ownership import epoch_to_claim
+from backupsync_aggregator.checkpoints.ownership import number_to_claim
 from backupsync_aggregator.service.service import Service
 
 from .running_aggregator import UID
@@ -158,7 +158,7 @@ def claim(request, tmp_path):
         else:
             directory = CheckpointStore(f"file://{tmp_path}", keep=1)
         claimant = ClaimOwner(job, run)
-        epoch = epoch_to_claim(directory, claimant, attempt)
+        epoch = number_to_claim(directory, claimant, attempt)
         directory.claim(epoch, claimant.text("a-host"))
         return epoch
 

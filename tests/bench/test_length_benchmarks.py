@@ -8,7 +8,7 @@ import pytest
 
 from backupsync.protocol.batch_ranges import LengthGrouping
 from backupsync.spec import BackupSyncJob
-from backupsync.trace import Evaluation, Gradient, Iteration, Loss, Waiting
+from backupsync.trace import Evaluation, Gradient, Iteration, LostTime, Waiting
 from backupsync_aggregator.round.data.job_order import choose_grouping
 from backupsync_worker.data.order import EpochOrder
 
@@ -100,7 +100,7 @@ def test_a_worker_counts_as_slow_if_any_block_names_it(lengths):
             at=0, iteration=0, seconds=1, communication_seconds=0, loading_seconds=0, losses=losses
         )
 
-    loss = Loss(rank=3, cause="compute", slowdown=1.2, seconds=0.1)
+    loss = LostTime(rank=3, cause="compute", slowdown=1.2, seconds=0.1)
     assert lengths.slow_ranks([block(), block(loss), block()]) == {3}
 
 

@@ -1,6 +1,6 @@
 """Writes checkpoints and model files to a directory atomically, and fences outdated aggregators.
 
-Each epoch is claimed once, by exclusively creating `claims/epoch-00000003.json`, and the highest claim owns
+Each number is claimed once, by exclusively creating `claims/epoch-00000003.json`, and the highest claim owns
 the directory. An older aggregator notices at its next publish, and may then neither train nor write. A
 claim that somebody has deleted is made again, unless another run has claimed the directory.
 
@@ -39,7 +39,7 @@ from backupsync.checkpoints.layout import (
     SUMS,
     CheckpointKey,
     claim_file,
-    claimed_epochs,
+    claim_numbers,
     highest_claim,
     is_checkpoint_file,
     is_other_run,
@@ -84,7 +84,7 @@ class Claims:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._folder = path / CLAIMS
-        self._epoch: int | None = None
+        self._number: int | None = None
         self._owner = ""
         self._is_owner_written = False
         self._marker = b""
@@ -93,21 +93,21 @@ class Claims:
         """How often this aggregator has found its lock file deleted, and has locked the directory again."""
 
     @property
-    def epoch(self) -> int:
-        """The epoch that this aggregator has claimed. Raises CheckpointError before `claim`."""
-        if self._epoch is None:
+    def number(self) -> int:
+        """The number that this aggregator has claimed. Raises CheckpointError before `claim`."""
+        if self._number is None:
             raise CheckpointError(
                 f"{self.path}: cannot write before this aggregator has locked the directory"
             )
-        return self._epoch
+        return self._number
 
     def highest_claim(self) -> int:
-        """Return the highest claimed epoch, or 0."""
+        """Return the highest claimed number, or 0."""
         return highest_claim(self._claim_files())
 
     def owners(self) -> dict[int, str | None]:
-        """Return the owner of each claim by epoch; None if its file is empty or unreadable."""
-        return {epoch: self._owner_of(epoch) for epoch in claimed_epochs(self._claim_files())}
+        """Return the owner of each claim by number; None if its file is empty or unreadable."""
+        return {number: self._owner_of(number) for number in claim_numbers(self._claim_files())}
 
     def _claim_files(self) -> list[str]:
         try:
@@ -121,54 +121,54 @@ class Claims:
         """Return the owner named in the checkpoint directory's newest lock file, or None if unknown."""
         return self._owner_of(self.highest_claim())
 
-    def _owner_of(self, epoch: int) -> str | None:
+    def _owner_of(self, number: int) -> str | None:
         try:
-            with FileIO(f"{self._folder}/{claim_file(epoch)}") as file:
+            with FileIO(f"{self._folder}/{claim_file(number)}") as file:
                 owner = json.loads(file.readall()).get("owner")
         except (OSError, ValueError, AttributeError):
             return None
         return owner if isinstance(owner, str) else None
 
-    def claim(self, epoch: int, owner: str) -> None:
-        """Claim `epoch` for `owner`. Raises Fenced if this or a higher one is taken."""
-        self._create_claim(epoch, owner)
-        self._epoch = epoch
+    def claim(self, number: int, owner: str) -> None:
+        """Claim `number` for `owner`. Raises Fenced if this or a higher one is taken."""
+        self._create_claim(number, owner)
+        self._number = number
         self._owner = owner
         self._marker = self._read_marker()
         # The unfinished writes of earlier aggregators then fail.
         self._clear_scratch()
 
-    def _create_claim(self, epoch: int, owner: str) -> None:
-        if (highest := self.highest_claim()) >= epoch:
-            raise self._fenced(epoch, highest)
+    def _create_claim(self, number: int, owner: str) -> None:
+        if (highest := self.highest_claim()) >= number:
+            raise self._fenced(number, highest)
         self._is_owner_written = False
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
-            (self._folder / claim_file(epoch)).touch(exist_ok=False)
-            self._write_owner(epoch, owner)
+            (self._folder / claim_file(number)).touch(exist_ok=False)
+            self._write_owner(number, owner)
             sync_folder(self._folder)
         except FileExistsError as error:
-            raise self._fenced(epoch, epoch) from error
+            raise self._fenced(number, number) from error
         except OSError as error:
             raise CheckpointError(f"{self._folder}: cannot be written: {error.strerror}") from error
-        if (highest := self.highest_claim()) > epoch:
-            raise self._fenced(epoch, highest)
+        if (highest := self.highest_claim()) > number:
+            raise self._fenced(number, highest)
 
     def verify_claim(self) -> None:
         """Raise Fenced if another aggregator has taken over, and make a deleted claim again."""
         with self._verifying:  # a background write checks too
             highest = self.highest_claim()
-            if highest < self.epoch:
+            if highest < self.number:
                 self._claim_again()
             # Another run may have emptied the directory and reused the same numbers.
-            elif highest > self.epoch or self._owner_of(highest) not in (self._owner, None):
-                raise self._fenced(self.epoch, highest)
+            elif highest > self.number or self._owner_of(highest) not in (self._owner, None):
+                raise self._fenced(self.number, highest)
 
     def _claim_again(self) -> None:
         marker = self._read_marker()
         if marker not in (self._marker, b"") or is_other_run(self._owner, self.owners().values()):
             raise taken_by_another_run(self.path)
-        self._create_claim(self.epoch, self._owner)
+        self._create_claim(self.number, self._owner)
         self.times_emptied += 1
         if marker != self._marker:
             with suppress(OSError):  # saving does not depend on it
@@ -181,15 +181,15 @@ class Claims:
 
     def scratch(self) -> Path:
         """Create a temporary folder in the checkpoint directory, to prepare files in. Raises OSError."""
-        folder = self.path / f"{SCRATCH}{self.epoch:08d}-{uuid.uuid4().hex}"
+        folder = self.path / f"{SCRATCH}{self.number:08d}-{uuid.uuid4().hex}"
         folder.mkdir()
         return folder
 
-    def _write_owner(self, epoch: int, owner: str) -> None:
+    def _write_owner(self, number: int, owner: str) -> None:
         """Write the owner into a claim. On a full volume that waits, as an empty file fences too."""
-        text = json.dumps({"epoch": epoch, "owner": owner})
+        text = json.dumps({"epoch": number, "owner": owner})
         try:
-            with (self._folder / claim_file(epoch)).open("r+", encoding="utf-8") as file:
+            with (self._folder / claim_file(number)).open("r+", encoding="utf-8") as file:
                 file.write(text + "\n")
                 file.flush()
                 os.fsync(file.fileno())
@@ -208,9 +208,9 @@ class Claims:
                 continue  # its writer was faster
             shutil.rmtree(removed, ignore_errors=True)
 
-    def _fenced(self, epoch: int, highest: int) -> Fenced:
+    def _fenced(self, number: int, highest: int) -> Fenced:
         return Fenced(
-            f"{self.path}: aggregator attempt {highest} has taken over this directory, so attempt {epoch} "
+            f"{self.path}: aggregator attempt {highest} has taken over this directory, so attempt {number} "
             "may not write checkpoints"
         )
 
@@ -298,7 +298,7 @@ class CheckpointDirectory(Claims):
     def save(self, iteration: int, model_state: State | StateCopy, progress: dict[str, Any]) -> Path:
         """Write the checkpoint after `iteration` updates, or change nothing; `progress` is any JSON."""
         with self._publishing(f"checkpoint {iteration}") as scratch:
-            key = CheckpointKey(self.epoch, iteration)
+            key = CheckpointKey(self.number, iteration)
             write_checkpoint(scratch, key, model_state, progress)
             sync_folder(scratch)
             self.verify_claim()
@@ -415,7 +415,7 @@ class CheckpointDirectory(Claims):
         scratch: Path | None = None
         try:
             if not self._is_owner_written:
-                self._write_owner(self.epoch, self._owner)
+                self._write_owner(self.number, self._owner)
             scratch = self.scratch()
             yield scratch
         except OSError as error:
@@ -469,7 +469,7 @@ def write_checkpoint(
     for leftover in folder.iterdir():  # by the other shards, if one of them has failed
         if leftover.name not in contents.written:
             leftover.unlink()
-    metadata = contents.document | {"iteration": key.iteration, "epoch": key.epoch, "progress": progress}
+    metadata = contents.document | {"iteration": key.iteration, "epoch": key.claim, "progress": progress}
     if any(is_program_state(entry["name"]) for entry in contents.document["schema"]):
         metadata["format"] = PROGRAM_STATE_FORMAT
     elif GROUPING in progress or progress.get(ORDER) == "keyed":

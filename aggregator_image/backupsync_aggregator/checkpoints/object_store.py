@@ -1,6 +1,6 @@
 """Checkpoints and model files in an object store, which has no atomic rename.
 
-A checkpoint exists once its checksum file does, which is written last and deleted first. An epoch is claimed
+A checkpoint exists once its checksum file does, which is written last and deleted first. A number is claimed
 with a conditional write. A model is uploaded under a temporary name and then copied into place; a successor
 deletes the temporary objects, so that a fenced aggregator's copy fails.
 """
@@ -21,7 +21,7 @@ from backupsync.checkpoints.layout import (
     SUMS,
     CheckpointKey,
     claim_file,
-    claimed_epochs,
+    claim_numbers,
     complete_checkpoints,
     highest_claim,
     is_other_run,
@@ -52,38 +52,38 @@ class CheckpointStore:
         self.path = self.store.address
         self._retention = Retention(keep, keep_every_seconds)
         self._times = CheckpointTimes(self.store.read)
-        self._epoch = 0
+        self._number = 0
         self._owner = ""
         self._marker = b""
         self.times_emptied = 0
 
     def highest_claim(self) -> int:
-        """Return the highest claimed epoch, or 0."""
+        """Return the highest claimed number, or 0."""
         return highest_claim(self._claim_files())
 
     def owners(self) -> dict[int, str | None]:
-        """Return the owner of each claim by epoch; None if its file is unreadable."""
-        return {epoch: self._owner_of(epoch) for epoch in claimed_epochs(self._claim_files())}
+        """Return the owner of each claim by number; None if its file is unreadable."""
+        return {number: self._owner_of(number) for number in claim_numbers(self._claim_files())}
 
     def owner(self) -> str | None:
         """Return the owner of the highest claim; None if there is none, or it is unreadable."""
         return self._owner_of(self.highest_claim())
 
-    def claim(self, epoch: int, owner: str) -> None:
-        """Claim `epoch` for `owner`. Raises Fenced, or CheckpointError without conditional writes."""
-        self._create_claim(epoch, owner)
-        self._epoch = epoch
+    def claim(self, number: int, owner: str) -> None:
+        """Claim `number` for `owner`. Raises Fenced, or CheckpointError without conditional writes."""
+        self._create_claim(number, owner)
+        self._number = number
         self._owner = owner
         self._marker = self.store.read(MARKER)
         self._verify()
         self.store.remove(*(name for name in self.store.names() if name.startswith(SCRATCH)))
 
-    def _create_claim(self, epoch: int, owner: str) -> None:
-        name = f"{CLAIMS}/{claim_file(epoch)}"
-        text = json.dumps({"epoch": epoch, "owner": owner, "nonce": uuid.uuid4().hex}).encode()
-        if self.highest_claim() >= epoch or not self.store.create(name, text):
+    def _create_claim(self, number: int, owner: str) -> None:
+        name = f"{CLAIMS}/{claim_file(number)}"
+        text = json.dumps({"epoch": number, "owner": owner, "nonce": uuid.uuid4().hex}).encode()
+        if self.highest_claim() >= number or not self.store.create(name, text):
             raise Fenced(
-                f"{self.path}: is already in use by another aggregator (attempt {epoch} or later), so this "
+                f"{self.path}: is already in use by another aggregator (attempt {number} or later), so this "
                 "aggregator may not write checkpoints"
             )
         if self.store.create(name, text):
@@ -101,7 +101,9 @@ class CheckpointStore:
         """Write the checkpoint after `iteration` updates, and delete those that are no longer kept."""
         self._verify()
         times_emptied = self.times_emptied
-        key = CheckpointKey(self._epoch, iteration).with_unused_name(complete_checkpoints(self.store.names()))
+        key = CheckpointKey(self._number, iteration).with_unused_name(
+            complete_checkpoints(self.store.names())
+        )
         try:
             with self._staging() as folder:
                 for part in write_checkpoint(folder, key, model_state, progress, key.name):
@@ -116,7 +118,7 @@ class CheckpointStore:
 
     def save_files(self, write: Callable[[Path], list[str]]) -> None:
         """Upload the files that `write` creates in a temporary folder, so that each appears atomically."""
-        temporary = f"{SCRATCH}{self._epoch:08d}-{uuid.uuid4().hex}"
+        temporary = f"{SCRATCH}{self._number:08d}-{uuid.uuid4().hex}"
         with self._staging() as folder:
             names = write(folder)
             for name in names:
@@ -189,27 +191,27 @@ class CheckpointStore:
     def _claim_files(self) -> list[str]:
         return [name.rpartition("/")[2] for name in self.store.names(CLAIMS)]
 
-    def _owner_of(self, epoch: int) -> str | None:
+    def _owner_of(self, number: int) -> str | None:
         with suppress(ValueError, KeyError, TypeError):
-            return str(json.loads(self.store.read(f"{CLAIMS}/{claim_file(epoch)}"))["owner"])
+            return str(json.loads(self.store.read(f"{CLAIMS}/{claim_file(number)}"))["owner"])
         return None
 
     def _verify(self) -> None:
         highest = self.highest_claim()
-        if highest < self._epoch:
+        if highest < self._number:
             self._claim_again()
             highest = self.highest_claim()
-        if highest > self._epoch or self._owner_of(highest) != self._owner:
+        if highest > self._number or self._owner_of(highest) != self._owner:
             raise Fenced(
                 f"{self.path}: aggregator attempt {highest} has taken over this directory, so attempt "
-                f"{self._epoch} may not write checkpoints"
+                f"{self._number} may not write checkpoints"
             )
 
     def _claim_again(self) -> None:
         marker = self.store.read(MARKER)
         if marker not in (self._marker, b"") or is_other_run(self._owner, self.owners().values()):
             raise taken_by_another_run(self.path)
-        self._create_claim(self._epoch, self._owner)
+        self._create_claim(self._number, self._owner)
         self.times_emptied += 1
         if marker != self._marker:
             self.store.write(MARKER, self._marker)
@@ -217,12 +219,12 @@ class CheckpointStore:
     def _prune(self) -> None:
         """Delete old and unfinished checkpoints, except those that a newer aggregator may be writing."""
         names = self.store.names()
-        self._verify()  # a run that replaces this one restarts the epoch count
+        self._verify()  # a run that replaces this one numbers its claims from 1 again
         listing = CheckpointListing.of_files(names)
         self.store.remove(*map(_abandoned_sums, listing.obsolete))
         kept = {*self._retention.kept(listing.current, self._times.of), *listing.abandoned}
         keys = {name: CheckpointKey.of(name.partition("/")[0]) for name in names}
-        old = [name for name, key in keys.items() if key and key not in kept and key.epoch <= self._epoch]
+        old = [name for name, key in keys.items() if key and key not in kept and key.claim <= self._number]
         self.store.remove(*sorted(old, key=lambda name: not name.endswith(SUMS)))
 
     @contextmanager

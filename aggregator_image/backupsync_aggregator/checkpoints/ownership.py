@@ -1,7 +1,7 @@
-"""Decides whether a job may write to a checkpoint directory, and which epoch its aggregator claims there.
+"""Decides whether a job may write to a checkpoint directory, and which number its aggregator claims there.
 
 A directory belongs to one job at a time. A job with `checkpoint.resumeFrom` takes it over from the job that
-it continues, which can never get it back. Its aggregators count their attempts from 1 again, so their epochs
+it continues, which can never get it back. Its aggregators count their attempts from 1 again, so their claims
 in the directory follow those of the earlier jobs.
 """
 
@@ -18,20 +18,20 @@ _MAX_LISTED_RUNS: Final = 10
 """The most UIDs that an error suggests, since it must fit into a termination message of 4 kB."""
 
 
-def epoch_to_claim(directory: Checkpoints, claimant: ClaimOwner, attempt: int) -> int:
-    """Return `attempt` plus the epochs of earlier jobs. Raises CheckpointError for another's directory."""
+def number_to_claim(directory: Checkpoints, claimant: ClaimOwner, attempt: int) -> int:
+    """Return `attempt` plus the claims of earlier jobs. Raises CheckpointError for another's directory."""
     if claimant.job == claimant.run:
         if (latest := directory.owner()) is not None:
             _require_same_job(directory, claimant, ClaimOwner.of(latest))
         return attempt
-    owners = {epoch: ClaimOwner.of(text) for epoch, text in directory.owners().items() if text is not None}
+    owners = {number: ClaimOwner.of(text) for number, text in directory.owners().items() if text is not None}
     if owners:
         latest_owner = owners[max(owners)]
         may_take_over = latest_owner.run == claimant.run and claimant not in owners.values()
         if not may_take_over:
             _require_same_job(directory, claimant, latest_owner)
-    earlier_epochs = (epoch for epoch, owner in owners.items() if owner != claimant)
-    return max(earlier_epochs, default=0) + attempt
+    earlier_numbers = (number for number, owner in owners.items() if owner != claimant)
+    return max(earlier_numbers, default=0) + attempt
 
 
 def _require_same_job(directory: Checkpoints, claimant: ClaimOwner, owner: ClaimOwner) -> None:

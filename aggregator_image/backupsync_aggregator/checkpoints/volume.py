@@ -18,7 +18,7 @@ from backupsync_aggregator.checkpoints import space
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, NoSpace
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 from backupsync_aggregator.checkpoints.space import Deletions, FileSizes, SizeSetting, StoredFiles, Usage
-from backupsync_aggregator.telemetry.trace_file import TraceFile, earlier_epochs
+from backupsync_aggregator.telemetry.trace_file import TraceFile, earlier_traces
 
 Write = Callable[[], object]
 """Writes files into the checkpoint directory."""
@@ -157,7 +157,7 @@ class Volume:
         checkpoints = [StoredFiles((folder.name,), _bytes_in(folder)) for folder in folders]
         newest_key = CheckpointKey.of(folders[-1].name) if folders else None
         models = tuple(name for name in (AVERAGED, MODEL) if is_file(path / name))
-        traces = [] if self._trace is None else [self._trace.path, *earlier_epochs(self._trace.path)]
+        traces = [] if self._trace is None else [self._trace.path, *earlier_traces(self._trace.path)]
         evaluating = [StoredFiles((EVALUATING,), size)] if (size := _bytes_of(path / EVALUATING)) else []
         return Usage(
             total=total,

@@ -9,7 +9,7 @@ from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync.report.trace_totals import Totals
 from backupsync.runtime.file_status import exists
 from backupsync.trace import Header, Iteration, Line, Summary, TraceError, read_trace
-from backupsync_aggregator.telemetry.trace_file import earlier_epochs
+from backupsync_aggregator.telemetry.trace_file import earlier_traces
 
 _log = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ def read_earlier_trace(launch: AggregatorLaunch) -> EarlierTrace:
     current = Path(launch.trace_file)
     if not exists(current.parent):
         return earlier
-    for path in filter(exists, [*earlier_epochs(current), current]):
+    for path in filter(exists, [*earlier_traces(current), current]):
         try:
             for line in read_trace(path):
                 earlier.take(line)

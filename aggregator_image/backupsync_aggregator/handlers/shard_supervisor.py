@@ -31,7 +31,7 @@ class ShardSupervisor:
         self.when_connected: Callable[[], None] | None = None
         """Called once, when a shard of every index has connected."""
         self.partition: Callable[[], Partition | None] = lambda: None
-        self.loss = ""
+        self.lost_shard = ""
         """Which shard was lost with its part and why, so that this aggregator cannot continue; or ""."""
         self.grace_seconds = spec.run_policy.suspend_grace_seconds
 
@@ -86,8 +86,8 @@ class ShardSupervisor:
 
     def obstacle(self) -> tuple[reasons.Reason, str] | None:
         """Return the status reason and message if a lost or missing shard prevents training; else None."""
-        if self.loss:
-            return SHARD_LOST, self.loss
+        if self.lost_shard:
+            return SHARD_LOST, self.lost_shard
         if missing := self.missing:
             return (
                 reasons.WAITING_FOR_SHARDS,
@@ -130,7 +130,7 @@ class ShardSupervisor:
         index = link.hello.index
         attempt = link.hello.attempt
         partition = self.partition()
-        if link.lost and (self.loss or not live):
+        if link.lost and (self.lost_shard or not live):
             return ShardStatus(index=index, attempt=attempt, state="Lost", detail=link.lost)
         if not (live or link.slow):
             return ShardStatus(index=index, attempt=attempt, state="Waiting")

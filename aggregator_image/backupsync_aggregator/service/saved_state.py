@@ -39,10 +39,9 @@ class Claim(NamedTuple):
     """The checkpoint directory that this aggregator has taken over as its only writer, if the job has one."""
 
     directory: Checkpoints | None
-    followed: bool
-    """Whether an earlier aggregator had already claimed the checkpoint directory for writing."""
-    epoch: int = 0
-    """The claimed epoch; 0 without a directory."""
+    has_predecessor: bool
+    number: int = 0
+    """0 without a directory."""
 
 
 def load_checkpoint(
@@ -53,7 +52,7 @@ def load_checkpoint(
     Returns None if the job starts from iteration 0. Raises BackupSyncError if that would lose progress.
     """
     path = launch.checkpoint_directory
-    must_resume = _must_resume(launch, followed=claim.followed)
+    must_resume = _must_resume(launch, has_predecessor=claim.has_predecessor)
     if claim.directory is None:
         if must_resume:
             raise BackupSyncError(
@@ -115,13 +114,13 @@ def fixed_settings(launch: AggregatorLaunch, spec: JobSpec, progress: Mapping[st
     return FixedSettings.of(spec, launch.checkpoint_from or describe_source(spec))
 
 
-def _must_resume(launch: AggregatorLaunch, *, followed: bool) -> bool:
+def _must_resume(launch: AggregatorLaunch, *, has_predecessor: bool) -> bool:
     """Whether this aggregator needs a checkpoint, because an earlier one may have made progress."""
     if launch.epoch <= 1:
         return False
     # Unless the backend knows, an earlier claim on an empty directory shows that not even checkpoint 0 was
     # written.
-    return not followed if launch.begun is None else launch.begun
+    return not has_predecessor if launch.begun is None else launch.begun
 
 
 def rollback_of(launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> Rollback | None:
@@ -162,7 +161,7 @@ def origin_from_progress(progress: dict[str, Any], attempt: int) -> Origin:
         next_ticket=progress.get("next_ticket", 0),
         next_offset=progress.get("next_offset", 0),
         returned=tuple(progress.get("returned", ())),
-        epoch=attempt,
+        aggregator_attempt=attempt,
         chosen=tuple(progress.get("chosen", ())),
         plateau=msgspec.convert(progress.get("plateau", {}), Plateau),
         batching=msgspec.convert(progress.get("batching"), Batching | None),

@@ -41,7 +41,7 @@ _STEP_SECONDS: Final = 0.002
 """How long the event loop compacts at a time, before it handles workers' messages again."""
 _URGENT_STEP_SECONDS: Final = 0.01
 """The same while the file exceeds its limit, as it can when the limit falls."""
-_EPOCH: Final = re.compile(r"(.+-epoch-)(\d+)\.jsonl")
+_NUMBERED_NAME: Final = re.compile(r"(.+-epoch-)(\d+)\.jsonl")
 
 _log = logging.getLogger(__name__)
 
@@ -194,7 +194,7 @@ class TraceFile:
                 self.path.parent.mkdir(parents=True, exist_ok=True)
                 self.path.write_bytes(b"")  # truncate in place: the user may have linked the file
             self._writer = TraceWriter(self.path)
-            self._earlier = earlier_epochs(self.path)
+            self._earlier = earlier_traces(self.path)
         except OSError as error:
             raise BackupSyncError(f"cannot write the trace file {self.path}: {error}") from error
 
@@ -293,19 +293,19 @@ class TraceFile:
         _log.error("%s", self.problem)
 
 
-def earlier_epochs(path: Path) -> list[Path]:
+def earlier_traces(path: Path) -> list[Path]:
     """Return the trace files of earlier aggregators in the same directory, oldest first."""
-    match = _EPOCH.fullmatch(path.name)
+    match = _NUMBERED_NAME.fullmatch(path.name)
     if match is None:
         return []
-    prefix, epoch = match.groups()
+    prefix, number = match.groups()
     earlier: list[tuple[int, Path]] = []
     for other in path.parent.iterdir():
-        if (other_match := _EPOCH.fullmatch(other.name)) is None:
+        if (other_match := _NUMBERED_NAME.fullmatch(other.name)) is None:
             continue
-        other_prefix, other_epoch = other_match.groups()
-        if other_prefix == prefix and int(other_epoch) < int(epoch):
-            earlier.append((int(other_epoch), other))
+        other_prefix, other_number = other_match.groups()
+        if other_prefix == prefix and int(other_number) < int(number):
+            earlier.append((int(other_number), other))
     return [other for _, other in sorted(earlier)]
 
 

@@ -166,7 +166,7 @@ def not_finite(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     if not count_by_rank:
         return
     count = sum(count_by_rank.values())
-    total = sum(outcomes.made for outcomes in counters.ranks.values())
+    total = sum(outcomes.decided for outcomes in counters.ranks.values())
     computed = format_count(total, "gradient") + ("" if context.over else " so far")
     fact = f"{count:,} of {computed} contained NaN or infinity and {was_or_were(count)} not applied"
     remedy = (
@@ -250,7 +250,7 @@ def mostly_skipped(counters: RunCounters, context: RunContext) -> Iterator[Remar
     skipping = {
         rank: outcomes
         for rank, outcomes in sorted(counters.ranks.items())
-        if outcomes.made >= min_iterations and outcomes.skipped_ratio > _MOSTLY_SKIPPED_RATIO
+        if outcomes.decided >= min_iterations and outcomes.skipped_ratio > _MOSTLY_SKIPPED_RATIO
     }
     if not skipping:
         return
@@ -292,26 +292,24 @@ def dropped_batches_differ(counters: RunCounters, context: RunContext) -> Iterat
 def clipped(counters: RunCounters, context: RunContext) -> Iterator[Remark]:
     """Warn if nearly every gradient or update is clipped."""
     min_count = _MIN_GRADIENTS if context.over else _MIN_GRADIENTS_RUNNING
-    if _nearly_all(counters.scaled, counters.accepted, min_count):
-        yield _clipping_warning("gradient", "clipNorm", counters.scaled, counters.scales, counters.accepted)
-    if _nearly_all(counters.scaled_updates, counters.updates, min_count):
-        yield _clipping_warning(
-            "update", "clipMeanNorm", counters.scaled_updates, counters.update_scales, counters.updates
-        )
-
-
-def _nearly_all(scaled: int, count: int, min_count: int) -> bool:
-    return count >= min_count and scaled >= _NEARLY_ALL_CLIPPED_RATIO * count
-
-
-def _clipping_warning(noun: str, field: str, scaled: int, sum_of_scales: float, count: int) -> Remark:
-    return Remark(
-        reasons.NEARLY_ALL_CLIPPED,
-        f"clipping scaled down {scaled:,} of {format_count(count, noun)}, to {sum_of_scales / scaled:.2g} "
-        "of their norm on average",
-        f"this lowers the effective learning rate by the same factor; raise training.{field} unless that is "
-        "intended",
-    )
+    for noun, field, count, clipped_count, sum_of_scales in (
+        (
+            "gradient",
+            "clipNorm",
+            counters.accepted,
+            counters.clipped_gradients,
+            counters.sum_of_gradient_scales,
+        ),
+        ("update", "clipMeanNorm", counters.updates, counters.clipped_updates, counters.sum_of_update_scales),
+    ):
+        if count >= min_count and clipped_count >= _NEARLY_ALL_CLIPPED_RATIO * count:
+            yield Remark(
+                reasons.NEARLY_ALL_CLIPPED,
+                f"clipping scaled down {clipped_count:,} of {format_count(count, noun)}, to "
+                f"{sum_of_scales / clipped_count:.2g} of their norm on average",
+                f"this lowers the effective learning rate by the same factor; raise training.{field} unless "
+                "that is intended",
+            )
 
 
 def undersized_updates(counters: RunCounters, context: RunContext) -> Iterator[Remark]:

@@ -71,7 +71,7 @@ class RankOutcomes(Struct, omit_defaults=True):
         return self.skipped / self.passes if self.passes else 0.0
 
     @property
-    def made(self) -> int:
+    def decided(self) -> int:
         """The number of the rank's accepted, dropped and refused gradients, without `unfinished` ones."""
         return self.accepted + self.dropped + self.not_finite + self.refused
 
@@ -113,15 +113,11 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     """A correction that makes mini-batches from before a change of `batchSize` count in today's size."""
     has_own_data: bool = False
     """Whether a script has read data itself, which the job can neither count nor requeue."""
-    scaled: int = 0
-    """Accepted gradients that were clipped."""
-    scales: float = 0.0
-    """The sum of the factors by which clipping has scaled those."""
+    clipped_gradients: int = msgspec.field(default=0, name="scaled")
+    sum_of_gradient_scales: float = msgspec.field(default=0.0, name="scales")
     updates: int = 0
-    scaled_updates: int = 0
-    """The number of the run's updates whose mean gradient was clipped."""
-    update_scales: float = 0.0
-    """The sum of the factors by which clipping has scaled those."""
+    clipped_updates: int = msgspec.field(default=0, name="scaled_updates")
+    sum_of_update_scales: float = msgspec.field(default=0.0, name="update_scales")
     shrunk: int = 0
     """The number of updates that averaged fewer gradients than the usual N, because workers were missing."""
     left_out: int = 0
@@ -295,10 +291,10 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         return data
 
     @classmethod
-    def load(cls, told: dict[str, Any] | None) -> Self:
+    def load(cls, stored: dict[str, Any] | None) -> Self:
         """Restore the counters from a checkpoint; start from zero if they are missing or incompatible."""
         try:
-            return msgspec.convert(told or {}, cls, strict=False, str_keys=True)
+            return msgspec.convert(stored or {}, cls, strict=False, str_keys=True)
         except msgspec.ValidationError:
             return cls()
 
@@ -350,8 +346,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
             self.timing.accepted(line)
             self.busy[line.iteration] = max(self.busy.get(line.iteration, 0.0), line.busy_seconds or 0.0)
             if line.scale < 1.0:
-                self.scaled += 1
-                self.scales += line.scale
+                self.clipped_gradients += 1
+                self.sum_of_gradient_scales += line.scale
             if line.loss is not None:
                 total, count = self.recent.get(line.iteration, (0.0, 0))
                 self.recent[line.iteration] = (total + line.loss, count + 1)
@@ -396,8 +392,8 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
         if line.loss is not None:
             self.loss = line.loss
         if isinstance(line.scale, float) and line.scale < 1.0:
-            self.scaled_updates += 1
-            self.update_scales += line.scale
+            self.clipped_updates += 1
+            self.sum_of_update_scales += line.scale
         self.recent.pop(line.iteration - _KEPT_ITERATIONS, None)
         self.busy.pop(line.iteration - _KEPT_ITERATIONS, None)
 

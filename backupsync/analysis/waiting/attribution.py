@@ -16,12 +16,12 @@ from msgspec import UNSET, structs
 
 from backupsync.analysis.waiting.causes import SLOW_MACHINE
 from backupsync.analysis.waiting.late_step import causes_of
-from backupsync.analysis.waiting.lost_time import BLOCK, NO_STEPS, LossMeter, ends_block
+from backupsync.analysis.waiting.lost_time import BLOCK, NO_STEPS, LostTimeMeter, ends_block
 from backupsync.analysis.waiting.occupied_backups import Arrivals
 from backupsync.analysis.waiting.slow_ranks import ALLOCATOR_SHARE, STANDS_OUT, UNEXPLAINED, Slowness
 from backupsync.analysis.waiting.steps import Step, Steps, excess_of, lower_quartile, ranks_in, usual_step
 from backupsync.analysis.waiting.totals import MIN_UNEXPLAINED, merged
-from backupsync.trace import Delay, Excess, Loss, Waiting
+from backupsync.trace import Delay, Excess, LostTime, Waiting
 
 _LATE_DIVISOR: Final = 2
 """A rank shares the blame from the last rank's delay divided by this. The last rank hides a smaller one."""
@@ -51,7 +51,7 @@ class WaitAnalyzer:
         self.nodes: dict[int, str] = {}
         self._largest: int | None = None
         """The rank, if any, that had the largest input in every recent iteration."""
-        self._meter = LossMeter()
+        self._meter = LostTimeMeter()
         self._open: list[_Iteration] = []
 
     def add(
@@ -86,13 +86,13 @@ class WaitAnalyzer:
         self._open = []
         if not block:
             return None
-        losses = self._meter.flush()
+        lost_times = self._meter.flush()
         self._largest = _rank_with_largest_inputs(self._meter.recent)
         ready = sum(entry.ready for entry in block)
         seconds = max(ready, sum(entry.seconds for entry in block))
         step_delays, late_starts = self._divide(block)
         indirect_delays = [
-            delay for delay in map(self._indirect_delay, losses) if delay.seconds or delay.hidden_seconds
+            delay for delay in map(self._indirect_delay, lost_times) if delay.seconds or delay.hidden_seconds
         ]
         delays = _added([*step_delays, *indirect_delays])
         late_seconds = sum(entry.late_start.seconds for entry in block if entry.late_start is not None)
@@ -107,7 +107,7 @@ class WaitAnalyzer:
             loader_start_seconds=sum(entry.usual.loader_start for entry in block),
             worker_start_seconds=sum(entry.usual.worker_start for entry in block),
             delays=(*_with_unknown_causes(delays, block, seconds), *_added(late_starts)),
-            losses=tuple(losses),
+            losses=tuple(lost_times),
         )
 
     def _divide(self, block: Sequence[_Iteration]) -> tuple[list[Delay], list[Delay]]:
@@ -125,15 +125,15 @@ class WaitAnalyzer:
             delays += self._delays(entry, avoidable_seconds)
         return delays, late_starts
 
-    def _indirect_delay(self, loss: Loss) -> Delay:
+    def _indirect_delay(self, lost_time: LostTime) -> Delay:
         """Return what a slow rank has cost apart from the waiting for its own steps."""
         return Delay(
-            cause=loss.cause,
-            seconds=sum(waits.get(loss.rank, 0.0) for waits in self._meter.avoidable_waits),
-            rank=loss.rank,
-            node=self.nodes.get(loss.rank, ""),
-            slowdown=loss.slowdown if loss.cause in SLOW_MACHINE else 1.0,
-            hidden_seconds=loss.hidden_seconds,
+            cause=lost_time.cause,
+            seconds=sum(waits.get(lost_time.rank, 0.0) for waits in self._meter.avoidable_waits),
+            rank=lost_time.rank,
+            node=self.nodes.get(lost_time.rank, ""),
+            slowdown=lost_time.slowdown if lost_time.cause in SLOW_MACHINE else 1.0,
+            hidden_seconds=lost_time.hidden_seconds,
         )
 
     def _delays(self, iteration: _Iteration, explained_seconds: float) -> Iterator[Delay]:

@@ -31,7 +31,7 @@ from backupsync.analysis.waiting.steps import (
     ranks_in,
     with_equal_batches,
 )
-from backupsync.trace import Loss
+from backupsync.trace import LostTime
 
 BLOCK: Final = 20
 """The number of iterations in a block. A block of long iterations ends sooner."""
@@ -59,7 +59,7 @@ class _Iteration(NamedTuple):
     arrivals: Arrivals | None
 
 
-class LossMeter:
+class LostTimeMeter:
     """Finds a job's slow ranks, and the training time that each has cost, every 20 iterations or sooner."""
 
     def __init__(self) -> None:
@@ -97,7 +97,7 @@ class LossMeter:
         self._stalling.pop(rank, None)
         self._since_dropped.pop(rank, None)
 
-    def flush(self) -> list[Loss]:
+    def flush(self) -> list[LostTime]:
         """Find the slow ranks, and return the time that each has cost the job since the last call."""
         block = self._open
         self._open = []
@@ -116,21 +116,21 @@ class LossMeter:
         self.avoidable_waits = list(_avoidable_waits(block, curable, own_waits))
         ranks = ranks_in(recent) | curable.keys()
         hidden_seconds = _seconds_while_hidden(block, curable.keys())
-        losses = []
+        lost_times = []
         for rank, slowness in sorted(curable.items()):
             waited_seconds = sum(waits.get(rank, 0.0) for waits in (*own_waits, *self.avoidable_waits))
             lost_work_seconds = (
                 hidden_seconds[rank] / len(ranks) * (1 - 1 / _step_slowdown(slowness, computing_share))
             )
-            loss = Loss(
+            lost_time = LostTime(
                 rank=rank,
                 cause=slowness.cause,
                 slowdown=slowness.slowdown,
                 seconds=waited_seconds,
                 hidden_seconds=max(0.0, lost_work_seconds - waited_seconds),
             )
-            losses.append(loss)
-        return losses
+            lost_times.append(lost_time)
+        return lost_times
 
     def _compare_ranks(self, recent: Sequence[Steps]) -> None:
         """Update which ranks are slow. One that was stays so until enough steps show that it is fast."""

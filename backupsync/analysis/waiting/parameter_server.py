@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import UNSET, UnsetType, structs
 
 from backupsync.analysis.waiting.attribution import WaitAnalyzer
-from backupsync.analysis.waiting.lost_time import ends_block
+from backupsync.analysis.waiting.lost import ends_block
 from backupsync.analysis.waiting.occupied_backups import Arrivals
 from backupsync.analysis.waiting.steps import NOISE_SECONDS, Step
 from backupsync.analysis.waiting.totals import Finding, TimeBreakdown, waiting_for
@@ -256,9 +256,9 @@ class GradientWaits:
         absent = self._absent_since_line
         self._absent_since_line = set(self._absent)
         delays = [delay for delay in line.delays if delay.rank not in absent]
-        losses = tuple(
-            structs.replace(loss, attempt=self._attempts[loss.rank], is_absent=loss.rank in absent)
-            for loss in line.losses
+        lost_times = tuple(
+            structs.replace(lost, attempt=self._attempts[lost.rank], is_absent=lost.rank in absent)
+            for lost in line.losses
         )
         return structs.replace(
             line,
@@ -268,7 +268,7 @@ class GradientWaits:
             missing_workers_seconds=missing_workers_seconds or UNSET,
             checkpoint_seconds=checkpoint_seconds or UNSET,
             delays=tuple(delays),
-            losses=losses,
+            losses=lost_times,
             elapsed_seconds=elapsed,
         )
 

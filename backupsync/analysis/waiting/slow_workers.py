@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from backupsync.trace import Loss
+from backupsync.trace import LostTime
 
 CONFIRMING_BLOCKS: Final = 3
 CONFIRMING_SECONDS: Final = 60.0
@@ -58,35 +58,35 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
     first_blocks: dict[int, int] = {}
     """By rank, the number of blocks in which it does not count as slow. In the rest, it does."""
 
-    def take(self, losses: Iterable[Loss], seconds: float, scale: float = 1.0) -> None:
+    def take(self, lost_times: Iterable[LostTime], seconds: float, scale: float = 1.0) -> None:
         """Add one block of `seconds`. `scale` extrapolates it to the iterations that were not analyzed."""
         workers = {}
         first_blocks = {}
         known = self.draining | self.workers
-        for loss in losses:
-            earlier = known.pop(loss.rank, None)
-            if earlier is None or earlier.attempt != loss.attempt:
+        for lost in lost_times:
+            earlier = known.pop(lost.rank, None)
+            if earlier is None or earlier.attempt != lost.attempt:
                 earlier = SlowWorker()
-                first_blocks[loss.rank] = self.blocks
+                first_blocks[lost.rank] = self.blocks
             else:
-                first_blocks[loss.rank] = self.first_blocks[loss.rank]
-            if loss.is_absent:
-                workers[loss.rank] = structs.replace(earlier, rank=loss.rank, attempt=loss.attempt)
-                first_blocks[loss.rank] += 1
+                first_blocks[lost.rank] = self.first_blocks[lost.rank]
+            if lost.is_absent:
+                workers[lost.rank] = structs.replace(earlier, rank=lost.rank, attempt=lost.attempt)
+                first_blocks[lost.rank] += 1
                 continue
-            slow_blocks = self.blocks + 1 - first_blocks[loss.rank]
+            slow_blocks = self.blocks + 1 - first_blocks[lost.rank]
             slow_seconds = earlier.seconds + scale * seconds
-            workers[loss.rank] = SlowWorker(
-                rank=loss.rank,
-                attempt=loss.attempt,
-                cause=loss.cause,
-                slowdown=loss.slowdown,
+            workers[lost.rank] = SlowWorker(
+                rank=lost.rank,
+                attempt=lost.attempt,
+                cause=lost.cause,
+                slowdown=lost.slowdown,
                 seconds=slow_seconds,
-                lost_seconds=earlier.lost_seconds + scale * (loss.seconds + loss.hidden_seconds),
+                lost_seconds=earlier.lost_seconds + scale * (lost.seconds + lost.hidden_seconds),
                 is_confirmed=_is_confirmed(slow_blocks, slow_seconds),
             )
-            self.waiting_seconds += scale * loss.seconds
-            self.hidden_seconds += scale * loss.hidden_seconds
+            self.waiting_seconds += scale * lost.seconds
+            self.hidden_seconds += scale * lost.hidden_seconds
         self.blocks += 1
         self.workers = workers
         self.draining = _drained(known.values(), scale * seconds)

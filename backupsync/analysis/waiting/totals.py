@@ -23,7 +23,7 @@ _MIN_LOADER_START: Final = 0.1
 _MIN_COMMON_GC: Final = 0.05
 """The share from which garbage collection in all ranks is reported. Every Python program has some."""
 _MIN_HIDDEN_SHARE: Final = 0.01
-"""The share of capacity from which hidden losses are mentioned, unless they exceed the waiting."""
+"""The share of capacity from which hidden lost time is mentioned, unless it exceeds the waiting."""
 _MIN_SECONDS: Final = 0.2
 """The least time for which a cause is reported, however large its share of a very short run is."""
 _MIN_OF_WORST: Final = 0.2
@@ -153,7 +153,7 @@ class WaitingTotals(Struct, kw_only=True, omit_defaults=True):
     """The summed delays, one for each cause, rank and node."""
     streaks: dict[str, int] = {}
     """For each cause, rank and node, the latest blocks in a row with `_ONGOING_SHARE` of waiting. Hidden
-    losses set it to `_LASTING` at once, while any worker is confirmed to be slow.
+    lost time sets it to `_LASTING` at once, while any worker is confirmed to be slow.
     """
     lines: int = 0
     slow_lines: dict[str, int] = {}

@@ -75,7 +75,7 @@ def find_origin(trace: Path, history: History, checkpoints: Path) -> ReplayOrigi
     for folder in folders:
         key = CheckpointKey.of(folder.name)
         if key and first <= key.iteration <= last:
-            candidates.append((key.iteration, -key.epoch, folder))
+            candidates.append((key.iteration, -key.claim, folder))
     for iteration, _, folder in sorted(candidates):
         if _digest_of(folder) == history.header.initial_digest and _has_all(history, iteration):
             history.iterations = [line for line in history.iterations if line.iteration >= iteration]

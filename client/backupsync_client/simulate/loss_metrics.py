@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from msgspec import structs
 
-from backupsync.analysis.waiting.lost_time import LossMeter
+from backupsync.analysis.waiting.lost_time import LostTimeMeter
 from backupsync.analysis.waiting.occupied_backups import Arrivals
 from backupsync.analysis.waiting.slow_workers import SlowWorkers
 from backupsync.analysis.waiting.steps import Step, Steps
@@ -23,14 +23,14 @@ class LossMetrics:
         self.slow_workers = SlowWorkers()
         self.examples = 0
         """The training examples so far. Each accepted gradient counts as one."""
-        self._meter = LossMeter()
+        self._meter = LostTimeMeter()
         self._processes: Sequence[tuple[int, int]] = ()
 
     def take(self, block: Block, processes: Sequence[tuple[int, int]]) -> None:
         """Update the slow workers and their lost time; `processes` has each rank's attempt and start."""
         ended = [rank for rank, earlier in enumerate(self._processes) if processes[rank] != earlier]
         if len(ended) == len(processes):
-            self._meter = LossMeter()
+            self._meter = LostTimeMeter()
         else:
             for rank in ended:
                 self._meter.forget(rank)

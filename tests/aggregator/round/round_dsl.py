@@ -243,7 +243,7 @@ class Job:
         """Commit a worker's gradient, by default for its latest assignment."""
         last = self.assignments[member(who)]
         values = {
-            "epoch": self.origin.epoch,
+            "epoch": self.origin.aggregator_attempt,
             "attempt": member(who).attempt,
             "iteration": last.iteration if iteration is None else iteration,
             "ticket": last.ticket if ticket is None else ticket,

@@ -25,7 +25,7 @@ class Ledger:
         self._async = spec.aggregation.mode is Mode.ASYNC
         self._adaptive = spec.aggregation.adaptive_wait
         self._redistributes = spec.aggregation.redistributes
-        self._epoch = origin.epoch
+        self._epoch = origin.aggregator_attempt
         self.iteration = origin.iteration
         self.examples = origin.examples
         self.required = {spec.aggregation.workers, desire.workers}

@@ -85,7 +85,7 @@ def test_a_lost_aggregator_resumes_from_its_checkpoint_7767():
         examples=job.round.examples,
         next_ticket=job.round.next_ticket,
         returned=job.round.returned,
-        epoch=2,
+        aggregator_attempt=2,
     )
     successor = Job(workers=2, origin=origin).start()
     assert successor.push(0, 1).updates[0].iteration == 1

@@ -85,13 +85,13 @@ def test_a_comparison_is_the_same_every_time_and_other_seeds_are_other_jobs():
     shape = JobShape(iterations=1500)
     names = ["tail", "bursts", "deaths", "beyond"]
 
-    def made(first):
+    def decided(first):
         return compare(
             builtin_scenarios(names, shape, range(first, first + 1), 2.0), [ORACLE, NEVER], shape, first
         )
 
-    assert made(5) == made(5)
-    assert made(5).lines != made(6).lines
+    assert decided(5) == decided(5)
+    assert decided(5).lines != decided(6).lines
 
 
 def test_never_acting_saves_nothing_and_the_oracle_detects_all():

@@ -239,7 +239,7 @@ class ShardedJob:
 
     @property
     def loss(self) -> str:
-        return self.service._shards.loss if self.attempts else ""
+        return self.service._shards.lost_shard if self.attempts else ""
 
     @property
     def live(self) -> list[str]:

@@ -62,7 +62,7 @@ class TicketAllocator:
         """For each requeued mini-batch, the ranks that were late with it or could not read it."""
         self.drops: dict[int, int] = {}
         """How often each requeued ticket was late, not counting the workers that are always late."""
-        self.scarce = False
+        self.has_run_out = False
         """Whether a worker has ever found no ticket left. From then on, none is reserved."""
 
     @property
@@ -123,7 +123,7 @@ class TicketAllocator:
             return self._create(rank)
         if self.available_before(end):
             return self._returned.pop(0)
-        self.scarce = self.scarce or end is None
+        self.has_run_out = self.has_run_out or end is None
         return None
 
     def take_lowest(self, end: int | None = None) -> int | None:
@@ -158,7 +158,7 @@ class TicketAllocator:
         """
         reserved: list[int] = []
         left_for_others: list[int] = []
-        for count in () if self.scarce else others:
+        for count in () if self.has_run_out else others:
             while self.available:
                 ticket = self.take(rank)
                 assert ticket is not None
@@ -175,13 +175,13 @@ class TicketAllocator:
         if self.limit is None or self.index(ticket) < self.limit:
             bisect.insort(self._returned, ticket)
 
-    def record_loss(self, ticket: int, *, requeued: bool = False) -> bool:
+    def record_failure(self, ticket: int, *, requeued: bool = False) -> bool:
         """Requeue a lost worker's ticket, unless it is `requeued`; return False if it is left out instead.
 
         That happens after more than `maxRequeues` lost workers, so that a mini-batch that crashes its worker
         cannot crash all of them.
         """
-        if self.count_loss(ticket) <= self._max_requeues:
+        if self.count_failure(ticket) <= self._max_requeues:
             if not requeued:
                 self.give_back(ticket)
             return True
@@ -192,7 +192,7 @@ class TicketAllocator:
         self.done(ticket)
         return False
 
-    def count_loss(self, ticket: int) -> int:
+    def count_failure(self, ticket: int) -> int:
         """Count a failure of `ticket`, and return how often it has now failed."""
         self._failure_counts[ticket] = self._failure_counts.get(ticket, 0) + 1
         return self._failure_counts[ticket]
@@ -202,7 +202,7 @@ class TicketAllocator:
         return self._failure_counts.get(ticket, 0) >= self._max_requeues
 
     def unreadable(self, ticket: int, rank: int, ranks: int, *, requeued: bool) -> bool:
-        """Like `record_loss`, for a ticket that `rank`, one of `ranks` live ones, could not read.
+        """Like `record_failure`, for a ticket that `rank`, one of `ranks` live ones, could not read.
 
         The other ranks try it first, and then any rank, so that the user is warned soon.
         """
@@ -210,7 +210,7 @@ class TicketAllocator:
         tried.add(rank)
         if len(tried) >= ranks:
             tried.clear()
-        return self.record_loss(ticket, requeued=requeued)
+        return self.record_failure(ticket, requeued=requeued)
 
     def requeue(self, ticket: int, rank: int, ranks: int = 0, *, by_slow_worker: bool = False) -> None:
         """Requeue a ticket that `rank` was late with, so that other ranks get it first.

@@ -47,7 +47,7 @@ def advise_job(run: TraceStats, network: Network, noise_scale: float) -> Advice:
     sharding = _advise_shards(run, network)
     stats = _planned_stats(run, network, sharding)
     advice = advise(stats, machines, noise_scale, spec.training, spec.reference_workers)
-    advice = advice.from_(spec.aggregation.below_quorum.minimum)
+    advice = advice.with_fewest(spec.aggregation.below_quorum.minimum)
     optimizer = spec.training.optimizer
     # A local step uses one worker's gradient, so the rate does not depend on N.
     if spec.aggregation.steps > 1 and optimizer is not None:

@@ -124,7 +124,9 @@ def test_a_resumed_job_trains_on_exactly_what_was_reserved_or_not_handed_out(see
     for _ in range(10 * seed + 5):
         push_any(first, rng)
     stopped = first.round
-    origin = Origin(stopped.iteration, stopped.examples, stopped.next_ticket, stopped.returned, epoch=2)
+    origin = Origin(
+        stopped.iteration, stopped.examples, stopped.next_ticket, stopped.returned, aggregator_attempt=2
+    )
     second = job_with_loaders(2, 1, loaders=seed, batches=60, origin=origin)
     while computing(second):
         push_any(second, rng)

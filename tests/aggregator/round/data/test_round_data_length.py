@@ -26,7 +26,7 @@ def warnings_of(job):
     return [line.reason for line in job.emitted.lines(Noticed)]
 
 
-STOPPED = Origin(iteration=4, examples=32, next_ticket=12, returned=(9, 10, 11), epoch=2)
+STOPPED = Origin(iteration=4, examples=32, next_ticket=12, returned=(9, 10, 11), aggregator_attempt=2)
 
 
 @pytest.mark.parametrize("length", [512, 3])

@@ -32,7 +32,9 @@ def test_no_ticket_is_assigned_twice_while_nobody_leaves():
 
 
 def test_a_successor_continues_where_the_checkpoint_left_off():
-    job = Job(workers=2, origin=Origin(iteration=7, next_ticket=40, returned=(33, 31), epoch=2)).start()
+    job = Job(
+        workers=2, origin=Origin(iteration=7, next_ticket=40, returned=(33, 31), aggregator_attempt=2)
+    ).start()
     assert job.round.iteration == 7
     assert [job.assignments[MemberId(r, 1)].ticket for r in (0, 1)] == [31, 33]
 

@@ -148,7 +148,7 @@ def test_tickets_of_a_suspended_job_go_out_again_when_it_resumes():
     job.push(0)
     job.ask(stop=True)
     assert job.round.returned == (0, 1, 2, 3)
-    origin = Origin(next_ticket=job.round.next_ticket, returned=job.round.returned, epoch=2)
+    origin = Origin(next_ticket=job.round.next_ticket, returned=job.round.returned, aggregator_attempt=2)
     resumed = Job(workers=2, origin=origin).start()
     assert [resumed.assignments[MemberId(r, 1)].ticket for r in (0, 1)] == [0, 1]
 

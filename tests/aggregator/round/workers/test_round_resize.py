@@ -92,12 +92,12 @@ def test_before_training_starts_the_desired_n_applies_at_once():
 
 def test_a_new_epoch_with_another_n_records_it():
     desire = Job.desire(range(3), 3, 0)
-    job = Job(workers=2, desire=desire, origin=Origin(iteration=5, epoch=2))
+    job = Job(workers=2, desire=desire, origin=Origin(iteration=5, aggregator_attempt=2))
     assert job.enter(0, 1, 2).lines(Resized)[0].required == 3
 
 
 def test_a_new_epoch_always_records_its_n():
-    job = Job(workers=2, origin=Origin(iteration=5, epoch=2))
+    job = Job(workers=2, origin=Origin(iteration=5, aggregator_attempt=2))
     assert job.enter(0, 1).lines(Resized)[0].required == 2
     assert Job(workers=2).enter(0, 1).lines(Resized) == []
 

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from backupsync.analysis.waiting.lost_time import BLOCK, LossMeter, ends_block
+from backupsync.analysis.waiting.lost_time import BLOCK, LostTimeMeter, ends_block
 from backupsync.analysis.waiting.slow_workers import CONFIRMING_BLOCKS, CONFIRMING_SECONDS, SlowWorkers
 from backupsync.analysis.waiting.steps import Step
-from backupsync.trace import Loss
+from backupsync.trace import LostTime
 
 
 class Job:
@@ -18,7 +18,7 @@ class Job:
         self.needed = workers - backups
         self.noise = noise
         self.random = random.Random(seed)
-        self.meter = LossMeter()
+        self.meter = LostTimeMeter()
         self.slow = SlowWorkers()
         self.now = 0.0
         self.running = {}
@@ -178,7 +178,7 @@ def test_a_slowdown_is_confirmed_after_enough_blocks_and_seconds():
     def confirmed(blocks, seconds):
         slow = SlowWorkers()
         for _ in range(blocks):
-            slow.take([Loss(rank=1, cause="compute", slowdown=2, seconds=1)], seconds / blocks)
+            slow.take([LostTime(rank=1, cause="compute", slowdown=2, seconds=1)], seconds / blocks)
         return bool(slow.confirmed())
 
     assert confirmed(CONFIRMING_BLOCKS, CONFIRMING_SECONDS)
@@ -188,9 +188,9 @@ def test_a_slowdown_is_confirmed_after_enough_blocks_and_seconds():
 
 def test_a_new_attempt_starts_from_zero_and_unanalyzed_iterations_count():
     slow = SlowWorkers()
-    slow.take([Loss(rank=1, cause="compute", slowdown=2, seconds=5)], 10)
+    slow.take([LostTime(rank=1, cause="compute", slowdown=2, seconds=5)], 10)
     slow.take(
-        [Loss(rank=1, attempt=2, cause="compute", slowdown=2, seconds=1, hidden_seconds=2)], 10, scale=3
+        [LostTime(rank=1, attempt=2, cause="compute", slowdown=2, seconds=1, hidden_seconds=2)], 10, scale=3
     )
     (worker,) = slow.current()
     assert (worker.attempt, worker.seconds, worker.lost_seconds) == (2, 30, 9)
@@ -198,7 +198,7 @@ def test_a_new_attempt_starts_from_zero_and_unanalyzed_iterations_count():
 
 
 def test_a_seldom_timed_rank_is_compared_with_the_median_of_its_peers_earlier_steps():
-    meter = LossMeter()
+    meter = LostTimeMeter()
     for iteration in range(6 * BLOCK):
         peer = Step(1 + iteration % 5 / 10)
         dropped = {1: Step(3.6)} if iteration % BLOCK == BLOCK - 1 else {}
@@ -212,7 +212,7 @@ def test_a_seldom_timed_rank_is_compared_with_the_median_of_its_peers_earlier_st
 
 def losses_in(iterations, seconds=10.0, meter=None):
     """Return the losses by rank. Each iteration is a list of steps, and lasts `seconds`."""
-    meter = meter or LossMeter()
+    meter = meter or LostTimeMeter()
     for steps in iterations:
         meter.add(dict(enumerate(steps)), seconds)
     return {loss.rank: loss for loss in meter.flush()}
@@ -265,7 +265,7 @@ def test_a_slowdown_is_found_in_the_latest_block_alone_or_in_four_blocks_togethe
 
 @pytest.mark.parametrize(("slow_steps", "is_slow"), [(9, False), (11, True)])
 def test_a_rank_stays_slow_while_most_of_its_steps_are(slow_steps, is_slow):
-    meter = LossMeter()
+    meter = LostTimeMeter()
     losses_in([HEALTHY] * 60 + [SLOW] * 20, meter=meter)
     assert bool(losses_in([SLOW] * slow_steps + [HEALTHY] * (20 - slow_steps), meter=meter)) == is_slow
 
@@ -273,14 +273,14 @@ def test_a_rank_stays_slow_while_most_of_its_steps_are(slow_steps, is_slow):
 @pytest.mark.parametrize("late", [SLOW, STALLING], ids=["machine", "loader"])
 @pytest.mark.parametrize(("fast_steps", "is_slow"), [(4, True), (5, False)])
 def test_a_rank_needs_five_steps_to_show_that_it_is_fast_again(late, fast_steps, is_slow):
-    meter = LossMeter()
+    meter = LostTimeMeter()
     losses_in([late] * BLOCK, meter=meter)
     assert bool(losses_in([[Step(1)]] * 80 + [HEALTHY] * fast_steps, meter=meter)) == is_slow
 
 
 @pytest.mark.parametrize("late", [SLOW, STALLING], ids=["machine", "loader"])
 def test_a_rank_whose_process_has_ended_is_not_slow_while_its_successor_starts(late):
-    meter = LossMeter()
+    meter = LostTimeMeter()
     for _ in range(BLOCK):
         meter.add({0: late[0]}, 1.0, {1: late[1]})
     assert meter.flush()
@@ -289,7 +289,7 @@ def test_a_rank_whose_process_has_ended_is_not_slow_while_its_successor_starts(l
 
 
 def test_the_dropped_steps_of_an_ended_process_are_not_held_against_its_successor():
-    meter = LossMeter()
+    meter = LostTimeMeter()
     for _ in range(BLOCK):
         meter.add({0: Step(1)}, 1.0, {1: Step(2)})
     meter.forget(1)
@@ -298,7 +298,7 @@ def test_the_dropped_steps_of_an_ended_process_are_not_held_against_its_successo
 
 def seldom_timed(times, period=10, peers=(1,), paused_peers=None):
     """Return the slowdown of rank 9, which is dropped and has a step in every `period`-th iteration."""
-    meter = LossMeter()
+    meter = LostTimeMeter()
     for seconds in times:
         for _ in range(period - 1):
             meter.add(dict(enumerate(map(Step, peers))), 1.0)
@@ -341,7 +341,9 @@ def test_a_rank_that_is_timed_in_half_of_the_iterations_is_compared_within_them(
 def test_the_evidence_that_confirms_a_slowdown(absences, block_seconds, is_confirmed):
     slow = SlowWorkers()
     for is_absent in absences:
-        slow.take([Loss(rank=1, cause="compute", slowdown=2, seconds=1, is_absent=is_absent)], block_seconds)
+        slow.take(
+            [LostTime(rank=1, cause="compute", slowdown=2, seconds=1, is_absent=is_absent)], block_seconds
+        )
     assert bool(slow.confirmed()) == is_confirmed
 
 
@@ -350,10 +352,10 @@ def test_the_evidence_that_confirms_a_slowdown(absences, block_seconds, is_confi
 )
 def test_fast_time_drains_the_sums_and_a_new_pod_starts_from_zero(fast_seconds, attempt, sums):
     slow = SlowWorkers()
-    slow.take([Loss(rank=1, cause="compute", slowdown=2, seconds=40)], 100)
+    slow.take([LostTime(rank=1, cause="compute", slowdown=2, seconds=40)], 100)
     slow.take([], fast_seconds)
     assert slow.current() == ()
-    slow.take([Loss(rank=1, attempt=attempt, cause="compute", slowdown=2, seconds=40)], 100)
+    slow.take([LostTime(rank=1, attempt=attempt, cause="compute", slowdown=2, seconds=40)], 100)
     (worker,) = slow.current()
     assert (worker.seconds, worker.lost_seconds) == sums
     assert not worker.is_confirmed, "the fast block is no evidence"
@@ -371,7 +373,7 @@ def test_five_long_steps_show_a_slowdown_unless_uneven_batches_could(healthy_blo
         uneven = [Step(61 * unevenness ** (number % 2)) for number in range(5)]
         return [[Step(60), Step(60), Step(60 * slowdown), *[step] * 5] for step in uneven]
 
-    meter = LossMeter()
+    meter = LostTimeMeter()
     for _ in range(healthy_blocks):
         assert not losses_in(block(1), seconds=60, meter=meter)
     assert list(losses_in(block(1.4), seconds=84, meter=meter)) == [2] * is_slow

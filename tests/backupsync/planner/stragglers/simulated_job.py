@@ -21,7 +21,7 @@ from backupsync.planner.stragglers import (
     assess,
 )
 from backupsync.spec import StragglerRule, StragglerSpec
-from backupsync.trace import Loss
+from backupsync.trace import LostTime
 
 NODES = ("node-a", "node-b", "node-c")
 BLOCK_SECONDS = 20.0
@@ -214,7 +214,7 @@ class PricedJob(SimulatedJob):
         losses = []
         for member in slow:
             lost = BLOCK_SECONDS * (1 - 1 / self.factor(member))
-            loss = Loss(
+            loss = LostTime(
                 rank=member.rank,
                 attempt=member.attempt,
                 cause=self.cause,

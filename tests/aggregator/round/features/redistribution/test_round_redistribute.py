@@ -257,7 +257,7 @@ def test_a_worker_is_told_its_first_batch_of_the_next_iteration():
 
 def test_small_requeued_tickets_are_not_held_back():
     small = BatchRange(2 * BATCH, 4).ticket(BATCH)
-    job = job_of(3, minBatchSize=4, origin=Origin(next_ticket=3, returned=(small,), epoch=2))
+    job = job_of(3, minBatchSize=4, origin=Origin(next_ticket=3, returned=(small,), aggregator_attempt=2))
     job.enter(0)
     job.tick(10)
     finish_iteration(job)
@@ -267,7 +267,9 @@ def test_small_requeued_tickets_are_not_held_back():
 def test_the_examples_that_a_resume_with_another_size_has_left_are_divided_too():
     saved = Batching(batch_size=5, length=100)
     job = splitting_job(
-        3, length=100, origin=Origin(iteration=2, next_ticket=8, returned=(2,), batching=saved, epoch=2)
+        3,
+        length=100,
+        origin=Origin(iteration=2, next_ticket=8, returned=(2,), batching=saved, aggregator_attempt=2),
     )
     job.enter(0, 1)
     job.tick(10)
@@ -356,13 +358,13 @@ def test_the_first_start_waits_until_the_deadline_and_then_begins_with_fewer():
 
 
 def test_a_later_aggregator_waits_only_until_its_workers_would_time_out():
-    job = job_of(3, origin=Origin(iteration=5, next_ticket=15, epoch=2))
+    job = job_of(3, origin=Origin(iteration=5, next_ticket=15, aggregator_attempt=2))
     job.enter(0)
     assert job.tick(9).assigned == []
     assert job.tick(1).assigned == [member(0)]
 
 
-@pytest.mark.parametrize("origin", [Origin(), Origin(iteration=5, next_ticket=15, epoch=2)])
+@pytest.mark.parametrize("origin", [Origin(), Origin(iteration=5, next_ticket=15, aggregator_attempt=2)])
 def test_workers_that_join_within_seconds_after_a_long_start_begin_together(origin):
     job = job_of(3, origin=origin)
     job.ask(waiting=True)
@@ -377,7 +379,7 @@ def test_workers_that_join_within_seconds_after_a_long_start_begin_together(orig
 
 
 def test_a_worker_that_keeps_reconnecting_does_not_delay_the_start():
-    job = job_of(3, origin=Origin(epoch=2))
+    job = job_of(3, origin=Origin(aggregator_attempt=2))
     job.enter(0, 1)
     job.after(4).leave(1)
     job.after(4).enter(1)
@@ -540,7 +542,7 @@ def test_a_program_that_fails_on_smaller_batches_gets_whole_ones(failure):
 
 
 def test_a_program_that_cannot_accumulate_gets_one_mini_batch_at_a_time():
-    job = job_of(4, origin=Origin(epoch=2))
+    job = job_of(4, origin=Origin(aggregator_attempt=2))
     job.enter(0, 1)
     job.tick(10)
     finish_iteration(job, with_fault(lambda batches: len(batches) > 1, fail))
@@ -666,7 +668,7 @@ def test_without_backups_no_loss_changes_the_examples_of_an_update(
 @given(workers=st.integers(2, 40), live=st.integers(1, 39), accumulate=st.sampled_from([1, 2, 3, 6]))
 def test_each_survivor_sends_one_gradient_in_batches_of_at_least_half_the_size(workers, live, accumulate):
     live = min(live, workers - 1)
-    job = splitting_job(workers, accumulate=accumulate, origin=Origin(epoch=2))
+    job = splitting_job(workers, accumulate=accumulate, origin=Origin(aggregator_attempt=2))
     job.enter(*range(live))
     job.tick(10)
     shares = sizes(job).values()
