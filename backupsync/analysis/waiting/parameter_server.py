@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import UNSET, UnsetType, structs
 
 from backupsync.analysis.waiting.attribution import WaitAnalyzer
-from backupsync.analysis.waiting.lost import ends_block
+from backupsync.analysis.waiting.lost_time import ends_block
 from backupsync.analysis.waiting.occupied_backups import Arrivals
 from backupsync.analysis.waiting.steps import NOISE_SECONDS, Step
 from backupsync.analysis.waiting.totals import Finding, TimeBreakdown, waiting_for
