@@ -28,6 +28,7 @@ class Patch(Enum):
     SEEDING = "DataLoader.__iter__ bit_generator.randbits"
     KEPT_GENERATORS = "Random.seed Random.__reduce__"
     STREAM_SEEDS = "torch.manual_seed"
+    SYSTEM_SHUFFLES = "SystemRandom.shuffle SystemRandom.sample"
     STREAM_THREADS = "datasets.iterable_dataset.concurrent"
     VALIDATION_LOADER = """register_module_forward_pre_hook no_grad.__enter__ inference_mode.__enter__
         set_grad_enabled.__enter__"""

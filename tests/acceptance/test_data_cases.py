@@ -77,6 +77,8 @@ def remarks(job) -> dict[str, str]:
         ("seed in a stream", 1),
         ("reused buffer", 0),
         ("seeded shuffle", 0),
+        ("shuffle by SystemRandom", 0),
+        ("shuffle by SystemRandom", 1),
         ("shuffle before skip", 0),
         ("split for one node", 0),
         ("collate in place", 0),

@@ -167,6 +167,11 @@ class Shuffled(Stream):
         return iter(self.rng.sample(range(LENGTH), LENGTH))
 
 
+class SortedByEntropy(Stream):
+    def __iter__(self):
+        return iter(sorted(range(LENGTH), key=lambda _: os.urandom(8)))
+
+
 class SkipsAFileOnce(Stream):
     """Only the first process that gets there fails to read one file."""
 
@@ -245,7 +250,8 @@ DATASETS = {
     "collate in place": Shards,
     "ignores its rank": IgnoresRank,
     "seeded shuffle": lambda: Shuffled(random.Random(1)),
-    "shuffle from entropy": lambda: Shuffled(Entropy()),
+    "shuffle from entropy": SortedByEntropy,
+    "shuffle by SystemRandom": lambda: Shuffled(Entropy()),
     "one failed read": SkipsAFileOnce,
     "shuffle before skip": lambda: hugging_face().shuffle(seed=42, buffer_size=LENGTH).skip(100),
     "random filter before shuffle": lambda: hugging_face().filter(is_kept_at_random).shuffle(1),

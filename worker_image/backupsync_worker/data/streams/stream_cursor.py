@@ -5,7 +5,7 @@ import re
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain, islice
 from typing import Any, Final
@@ -17,6 +17,7 @@ from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.streams.hugging_face_threads import HuggingFaceThreads
 from backupsync_worker.data.streams.stream_cache import StreamExamples
 from backupsync_worker.data.streams.stream_seeds import StreamSeeds
+from backupsync_worker.data.streams.system_shuffles import seeded_system_shuffles
 from backupsync_worker.data.streams.webdataset_seeds import WebDatasetSeeds
 from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.generator_states import move_generator, state_digest
@@ -68,6 +69,8 @@ class Cursor:
         self.error: Exception | None = None
         """What a read has raised. The iterator would now seem to have ended, so it must not be read on."""
         self.seeds = StreamSeeds()
+        self.seeds_system_shuffles = batching.rank is None
+        """A data shard has one reader, and may sample from the same data as the others."""
         self._webdataset = WebDatasetSeeds(batching.seed, epoch, batching.rank)
         self._threads = HuggingFaceThreads(dataset)
         self._iterator: Iterator[Any] | None = None
@@ -116,10 +119,12 @@ class Cursor:
 
     @contextmanager
     def _reading(self, seeded_as: int, *, ignores_seeds: bool = False) -> Iterator[None]:
+        shuffles = seeded_system_shuffles(self.batching.seed, seeded_as)
         with (
             self.seeds.reading(partial(self._seed, seeded_as), ignores_seeds=ignores_seeds),
             self._webdataset.reading(),
             self._threads.reading(),
+            shuffles if self.seeds_system_shuffles else nullcontext(),
         ):
             yield
 

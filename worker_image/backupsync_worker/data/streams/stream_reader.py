@@ -198,7 +198,9 @@ class StreamReader:
         if unread is None:  # without a second read, a change cannot be told from random examples
             return "unsure"
         time.sleep(1 - time.time() % 1)  # so that `int(time.time())` gives another seed
-        again = read_copy()  # a stream that draws from the clock or the system's entropy differs every time
+        # A stream that draws from the clock or the system's entropy differs every time, and a checkpoint may
+        # have been written with such an order.
+        again = read_copy(keeps_entropy=True)
         return "unsure" if again is None or is_other_start(own[: len(saved)], again) else "other"
 
     def _record_start(self, count: int) -> None:

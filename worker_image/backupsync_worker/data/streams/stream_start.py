@@ -151,11 +151,14 @@ def _without_library_streams(value: Any, depth: int) -> Any:
     return value
 
 
-def start_of_copy(stream: Any, batching: StreamBatching, micro_batch_size: int, count: int) -> bytes | None:
+def start_of_copy(
+    stream: Any, batching: StreamBatching, micro_batch_size: int, count: int, *, keeps_entropy: bool = False
+) -> bytes | None:
     """Return the hashes of at least `count` first examples of a copy of the stream; None if that fails."""
     digests = b""
     try:
         cursor = Cursor(copy_of_stream(stream), batching, 0, 0, micro_batch_size)
+        cursor.seeds_system_shuffles &= not keeps_entropy
         with _at_first_epoch(cursor.dataset):
             while len(digests) < count * DIGEST_BYTES and (examples := cursor.read()):
                 digests += b"".join(map(fingerprint, examples))
