@@ -27,6 +27,10 @@ _SECTION: Final = re.compile(
     r"^(Args|Attributes|Returns|Yields|Raises|Examples?|Note):\n((?:(?: +.*)?\n)+)", re.MULTILINE
 )
 _GENERATED: Final = "<!-- Made by `python -m reference_pages.client`; do not edit. -->\n\n"
+_JOB_ROW: Final = ("`JOB`", "Name of the job (metadata.name).")
+_OUTPUT_ROW: Final = ("`-o, --output text|json`", "Output format. (default: `text`)")
+_WITH_CLUSTER: Final = ("--context", "--kubeconfig", "-n", "--as", "--as-group", "--as-uid")
+"""These rows and options are described once, under "Common options", and not for each command."""
 _CLI: Final = """# The command line
 
 ## Where a command works
@@ -46,6 +50,11 @@ For the rest, you must select a backend:
 
 Local jobs need Linux, which on Windows means WSL. The cluster commands are also written for macOS and
 Windows, but are tested only on Linux, with the functions removed that those systems lack.
+
+## Common options
+
+`JOB` is the name of a job, and `-o, --output` is `text`, the default, or [`json`](#json). A command that
+takes `--cluster` also takes `--context`, `--kubeconfig`, `-n`, `--as`, `--as-group` and `--as-uid`.
 
 ## Cluster and identity
 
@@ -323,6 +332,9 @@ def _commands() -> Iterator[str]:
         options = [p for p in command.params if p.param_type_name == "option"]
         backend_options = [p for p in options if p.rich_help_panel == PANEL]
         rows = [_row(p) for p in [*arguments, *options] if p not in backend_options]
+        common = ["-o"] if _OUTPUT_ROW in rows else []
+        common += [p.opts[-1] for p in backend_options if p.opts[-1] not in _WITH_CLUSTER]
+        rows = [row for row in rows if row not in (_JOB_ROW, _OUTPUT_ROW)]
         repeated = [row for row in rows if name == "submit" and row in rows_of_run]
         rows = [row for row in rows if row not in repeated]
         table = f"\n{markdown_table(_HEADINGS, rows)}\n" if rows else ""
@@ -330,10 +342,10 @@ def _commands() -> Iterator[str]:
             table += (
                 f"\nThese are as for [`run`](#backupsync-run): {', '.join(row[0] for row in repeated)}.\n"
             )
-        spellings = ", ".join(f"`{p.opts[-1]}`" for p in backend_options)
-        backend_line = f"\nBackend options: {spellings}.\n" if backend_options else ""
+        spellings = ", ".join(f"`{option}`" for option in common)
+        common_line = f"\n[Common options](#common-options): {spellings}.\n" if common else ""
         text = _flags_as_code(inspect.cleandoc(command.help))
-        yield f"## `backupsync {name}`\n\n```text\n{usage}\n```\n\n{text}\n{table}{backend_line}"
+        yield f"## `backupsync {name}`\n\n```text\n{usage}\n```\n\n{text}\n{table}{common_line}"
 
 
 def _row(parameter: Any) -> tuple[str, str]:

@@ -160,9 +160,15 @@ def _kind_sections(
         "properties": shared,
     }
     yield from _section(f"`{path}`", section, definitions, described)
+    first_kinds: dict[str, str] = {}  # by a field's description, which only that kind's table has
     for kind in kinds:
+        kind_name = kind["properties"]["kind"]["const"]
         own = {name: field for name, field in kind["properties"].items() if field != shared.get(name)}
-        title = f"`{path}`, `kind: {kind['properties']['kind']['const']}`"
+        for name, field in own.items():
+            first_kind = first_kinds.setdefault(field.get("description", ""), kind_name)
+            if first_kind != kind_name:
+                own[name] = field | {"description": f"As for `{first_kind}`."}
+        title = f"`{path}`, `kind: {kind_name}`"
         yield from _section(title, kind | {"properties": own}, definitions, described)
 
 
