@@ -213,7 +213,7 @@ EXCHANGE_BOTTLENECK = groups.TRAINING_WARNINGS.declare(
 BACKUPS_WASTED = groups.TRAINING_WARNINGS.declare(
     "BackupsWasted",
     "The job loses over a tenth of its time per trained example by dropping gradients that are only just "
-    "late. The estimate comes from the one mini-batch in eight that is finished even if it is late, so a "
+    "late. The estimate comes from the one mini-batch in four that is finished even if it is late, so a "
     "running job needs up to about 100 late gradients for it.",
     remedy="Suspend the job and set `aggregation.adaptiveWait: true`, or `false` to keep exactly N without "
     "this warning.",
