@@ -16,13 +16,27 @@ PACKAGES = (
 )
 
 
+def paths_in_tables(text):
+    first_cells = " ".join(re.findall(r"^\| (.*?) \|", text, re.MULTILINE))
+    return set(re.findall(r"`(\w+(?:/|\.py))`", first_cells))
+
+
 @pytest.mark.parametrize("package", PACKAGES)
 def test_a_readme_describes_every_subpackage(package):
     readme = (ROOT / Path(package).parts[0] / "README.md").read_text(encoding="utf-8")
-    first_cells = " ".join(re.findall(r"^\| (.*?) \|", readme, re.MULTILINE))
-    named = set(re.findall(r"`(\w+(?:/|\.py))`", first_cells))
+    folders = {"": set()}
+    for section in readme.split("\n## "):
+        # A section that is named after a subpackage gives its paths relative to that.
+        heading = re.match(r"`(\w+/)`\n", section)
+        if heading:
+            folders[""].add(heading[1])
+            folders[heading[1]] = paths_in_tables(section)
+        else:
+            folders[""] |= paths_in_tables(section)
 
-    assert {name for name in named if name.endswith("/")} == {
-        f"{module.parent.name}/" for module in (ROOT / package).glob("*/*.py")
-    }
-    assert [name for name in named if not (ROOT / package / name).exists()] == []
+    for name, named in folders.items():
+        folder = ROOT / package / name
+        assert {path for path in named if path.endswith("/")} == {
+            f"{module.parent.name}/" for module in folder.glob("*/*.py")
+        }
+        assert [path for path in named if not (folder / path).exists()] == []
