@@ -10,6 +10,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 from msgspec import structs
 
 from backupsync.planner.lifecycle.state.descriptions import MESSAGE_LIMIT
@@ -126,10 +127,10 @@ class _Entry:
         if time.monotonic() - self._checked_at < _CHECK_SECONDS:
             return
         self._checked_at = time.monotonic()
-        with suppress(OSError, IndexError):
-            state = Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
+        with suppress(psutil.Error):
+            is_stopped = psutil.Process(self.pid).status() == psutil.STATUS_STOPPED
             # Checks are counted, not seconds, so that a pause of `backupsync run` itself adds only one.
-            self._stopped_checks = self._stopped_checks + 1 if state == b"T" else 0
+            self._stopped_checks = self._stopped_checks + 1 if is_stopped else 0
 
     def view(self) -> Replica:
         phase = "Exited" if self.process is None else "Running"

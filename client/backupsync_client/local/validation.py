@@ -22,7 +22,7 @@ _FILES_WITH_SHARED_MEMORY: Final = 3
 def require_training_packages() -> None:
     """Raise unless this is Linux with the training packages, without which every process would crash."""
     require_linux()
-    for name in ("torch", "numpy", "zmq", "safetensors"):
+    for name in ("torch", "numpy", "zmq", "safetensors", "psutil"):
         if find_spec(name) is None:
             raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 

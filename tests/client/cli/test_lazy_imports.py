@@ -49,7 +49,7 @@ def test_a_command_that_only_reads_imports_little_and_collects_no_garbage(argume
 @pytest.mark.parametrize("command", ["list", "--help"])
 @pytest.mark.skipif(find_spec("kubernetes") is None, reason="the extra `cluster` is not installed")
 def test_the_cluster_extra_is_enough(command, tmp_path):
-    absent = ("torch", "numpy", "zmq", "safetensors", "matplotlib", "setproctitle")
+    absent = ("torch", "numpy", "zmq", "safetensors", "matplotlib", "setproctitle", "psutil")
     text = (
         "import sys; "
         f"[sys.modules.__setitem__(name, None) for name in {absent!r}]; "

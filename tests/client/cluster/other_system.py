@@ -44,6 +44,6 @@ remove(NOT_ON_MACOS)
 if system == "win32":
     remove(NOT_ON_WINDOWS)
     sys.modules.update(dict.fromkeys(("fcntl", "grp", "posix", "pty", "pwd", "resource", "termios", "tty")))
-sys.modules.update(dict.fromkeys(("cloudpickle", "numpy", "torch", "zmq")))  # not in the extra `cluster`
+sys.modules.update(dict.fromkeys(("cloudpickle", "numpy", "psutil", "torch", "zmq")))  # not in `cluster`
 sys.platform, sys.argv = system, ["backupsync", *arguments]
 exec(code)

@@ -2,7 +2,7 @@
 
 `faulthandler.dump_traceback_later` uses wall time, so after a pause of the process or machine it reads stacks
 that are changing again, which can crash. This watchdog counts only time in which the worker could run. It
-runs as a standalone file and may import only the standard library.
+runs as a standalone file and may import only the standard library and psutil.
 """
 
 import faulthandler
@@ -15,6 +15,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+import psutil
 
 _HELD_SECONDS: Final = 10.0
 _CHECKS: Final = 10
@@ -41,10 +43,16 @@ class Watchdog:
         if not self._installed:
             return
         worker_end, watchdog_end = socket.socketpair()
-        command = [sys.executable, "-IS", __file__, str(thread), str(max(_HELD_SECONDS, 3 * interval))]
+        command = [sys.executable, "-SP", __file__, str(thread), str(max(_HELD_SECONDS, 3 * interval))]
+        # Without `site` and the user's PYTHONPATH, none of the program's modules is imported.
+        environment = os.environ | {"PYTHONPATH": str(Path(psutil.__file__).parents[1])}
         with watchdog_end, suppress(OSError):  # training works without a watchdog
             process = subprocess.Popen(  # noqa: S603 -- this file, and two numbers
-                command, stdin=watchdog_end.fileno(), stdout=subprocess.DEVNULL, start_new_session=True
+                command,
+                env=environment,
+                stdin=watchdog_end.fileno(),
+                stdout=subprocess.DEVNULL,
+                start_new_session=True,
             )
             self._watching = process, worker_end
 
@@ -74,8 +82,7 @@ def _watch(thread: int, seconds: float) -> None:
         readable = select.select([0], [], [], seconds / _CHECKS)[0]
         if readable and not os.read(0, 4096):
             return
-        state = Path(f"/proc/{thread}/stat").read_bytes().rpartition(b")")[2].split()[0]
-        is_stopped = state in (b"T", b"t")  # by a signal or a debugger
+        is_stopped = psutil.Process(thread).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
         silent_checks = 0 if readable or is_stopped else silent_checks + 1
         if silent_checks == _CHECKS:
             os.write(2, f"a thread has held the interpreter lock (GIL) for {seconds:.0f} s:\n".encode())
@@ -83,5 +90,5 @@ def _watch(thread: int, seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    with suppress(OSError):  # the worker has exited
+    with suppress(OSError, psutil.Error):  # the worker has exited
         _watch(int(sys.argv[1]), float(sys.argv[2]))

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final, NamedTuple
 
+import psutil
 from msgspec import structs
 
 from backupsync.protocol.launch_config import START_VARIABLE, WorkerLaunch
@@ -122,7 +123,7 @@ class StartupState(NamedTuple):
 
 def kill_children() -> None:
     """Kill and reap all children, including orphans that this process adopts as the container's pid 1."""
-    while children := list(child_pids()):
+    while children := list(_child_pids()):
         for pid in children:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -131,14 +132,12 @@ def kill_children() -> None:
                 os.waitpid(pid, 0)
 
 
-def child_pids() -> Iterator[int]:
+def _child_pids() -> Iterator[int]:
     """Yield the direct children of this process, including zombies."""
-    for entry in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError, ValueError, IndexError):
-            # The name in parentheses may contain anything. It is followed by the state and the parent.
-            parent = (entry / "stat").read_bytes().rpartition(b")")[2].split()[1]
-            if int(parent) == os.getpid():
-                yield int(entry.name)
+    for pid in psutil.pids():  # `Process.children` would fail on a process that `hidepid` protects
+        with contextlib.suppress(psutil.Error):
+            if psutil.Process(pid).ppid() == os.getpid():
+                yield pid
 
 
 def _close_descriptors_on_exec() -> None:

@@ -17,6 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs
@@ -285,9 +286,11 @@ def _killed_afterwards(groups: Iterable[int], directory: Path) -> Iterator[None]
     In the second case, its temporary `directory` is removed too. torch gives each rank a session of its own,
     which the SIGKILL from `backupsync run` does not reach.
     """
-    command = [sys.executable, "-I", "-S", leftovers.__file__, str(directory), *map(str, groups)]
+    command = [sys.executable, "-SP", leftovers.__file__, str(directory), *map(str, groups)]
+    # Without `site` and the user's PYTHONPATH, none of the script's modules is imported.
+    environment = os.environ | {"PYTHONPATH": str(Path(psutil.__file__).parents[1])}
     killer = subprocess.Popen(  # noqa: S603
-        command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
+        command, env=environment, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, start_new_session=True
     )
     try:
         yield

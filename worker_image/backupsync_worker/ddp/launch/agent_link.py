@@ -18,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.protocol.wire.ddp_messages import AgentProof, Heartbeat, Position, RankProof
 from backupsync.runtime.crash_output import parse_frames
@@ -81,13 +83,13 @@ def _keep_touching(marker: Path) -> None:
 
 def _read_stack(directory: Path, rank: int) -> Position | None:
     for file in directory.glob(f"stack-{rank}-*"):
-        with suppress(OSError):
+        with suppress(OSError, psutil.Error):
             touched_at = (directory / f"running-{rank}").stat().st_mtime
             if time.time() - touched_at < _BLOCKED_SECONDS:
                 return None
             thread = int(file.name.rpartition("-")[2])
             # A stopped process would get the signal when it continues, while its stacks are changing.
-            if not _is_sleeping(thread):
+            if psutil.Process(thread).status() != psutil.STATUS_SLEEPING:
                 continue
             file.write_bytes(b"")
             os.kill(thread, _SIGNAL)
@@ -96,9 +98,3 @@ def _read_stack(directory: Path, rank: int) -> Position | None:
             if frames := parse_frames(main_stack):
                 return position_of([Frame(*frame) for frame in frames])
     return None
-
-
-def _is_sleeping(thread: int) -> bool:
-    after_name = Path(f"/proc/{thread}/stat").read_bytes().rpartition(b")")[2]
-    state = after_name.split()[0]
-    return state == b"S"

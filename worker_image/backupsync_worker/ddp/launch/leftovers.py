@@ -3,7 +3,8 @@
 Python's resource tracker and torch's shared memory manager remove the segments of dead processes, but only
 after all of those have gone. They are therefore killed last.
 
-The agent also runs this file as a script, which outlives it. So it imports only the standard library.
+The agent also runs this file as a script, which outlives it. So it imports only the standard library
+and psutil.
 """
 
 import os
@@ -13,14 +14,15 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import Final, NamedTuple
+
+import psutil
 
 CLEAN_UP_SECONDS: Final = 5.0
 """How long Python's resource tracker and torch's shared memory manager get to remove the dead ranks' shared
 memory, before they are killed too. torch's manager begins only two seconds after its last client has gone."""
 _POLL_SECONDS: Final = 0.02
-_CLEANERS: Final = (b"resource_tracker", b"torch_shm_manager")
+_CLEANERS: Final = ("resource_tracker", "torch_shm_manager")
 """Parts of the command lines of the processes that remove the ranks' shared memory."""
 
 
@@ -33,7 +35,7 @@ class Process(NamedTuple):
 
 
 def kill_processes(is_leftover: Callable[[Process], bool]) -> None:
-    """Kill the matching processes, also those that only match once others have died. Needs /proc."""
+    """Kill the matching processes, also those that only match once others have died."""
     deadline = time.monotonic() + CLEAN_UP_SECONDS
     while leftovers := list(filter(is_leftover, _processes())):
         is_overdue = time.monotonic() >= deadline
@@ -47,17 +49,19 @@ def kill_processes(is_leftover: Callable[[Process], bool]) -> None:
 
 
 def _processes() -> Iterator[Process]:
-    for entry in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError, ValueError):
-            # The name in parentheses may contain anything.
-            state, parent, group, *_ = (entry / "stat").read_bytes().rpartition(b")")[2].split()
+    for pid in psutil.pids():
+        with suppress(psutil.Error, OSError):
+            process = psutil.Process(pid)
             # A zombie keeps its files and its children until its last thread has ended.
-            if state != b"Z" or len(list((entry / "task").iterdir())) > 1:
-                yield Process(int(entry.name), int(parent), int(group))
+            if process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1:
+                yield Process(pid, process.ppid(), os.getpgid(pid))
 
 
 def _cleans_up(process: Process) -> bool:
-    command = Path(f"/proc/{process.pid}/cmdline").read_bytes()
+    try:
+        command = " ".join(psutil.Process(process.pid).cmdline())
+    except psutil.Error:  # a zombie has no command line
+        return False
     return any(name in command for name in _CLEANERS)
 
 
@@ -66,9 +70,6 @@ def _kill_groups_at_end_of_input(directory: str, groups: Collection[int]) -> Non
     if not sys.stdin.readline():
         shutil.rmtree(directory, ignore_errors=True)
     kill_processes(lambda process: process.group in groups)
-    for group in groups:  # on a system without /proc
-        with suppress(OSError):
-            os.killpg(group, signal.SIGKILL)
 
 
 if __name__ == "__main__":
