@@ -4,7 +4,7 @@ Credentials and the endpoint come from the environment, as the store's own libra
 """
 
 import logging
-import random
+import math
 import ssl
 import time
 from collections.abc import Callable, Iterator
@@ -14,14 +14,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
+from tenacity import Retrying, retry_if_exception, wait_exponential, wait_random_exponential
+
 from backupsync.checkpoints.background_write import WriteCancelled, current_cancellation
 from backupsync.errors import CheckpointError
 from backupsync.spec.store_urls import is_store_url
 
 RETRY_SECONDS: Final = 30.0
 """How long requests to an object store may keep failing before they are no longer retried."""
-_FIRST_DELAY_SECONDS: Final = 0.25
-_LONGEST_DELAY_SECONDS: Final = 8.0
+_BACKOFF: Final = wait_exponential(multiplier=0.125, max=4) + wait_random_exponential(multiplier=0.125, max=4)
+"""Delays that double from 0.25 s to 8 s. Half of each is random, so that shards do not retry together."""
 _TRANSIENT_STATUSES: Final = (408, 429, 500, 502, 503, 504)
 _TRANSIENT_CODES: Final = (
     "BadDigest",
@@ -103,29 +105,28 @@ class Retries:
 
     def run(self, operation: Callable[[], _Result], label: str) -> _Result:
         """Return the result of `operation`, or raise its last error. Failures are logged with `label`."""
-        delay = _FIRST_DELAY_SECONDS
-        while True:
-            try:
-                result = operation()
-            except Exception as error:
-                if not is_transient(error):
-                    raise
-                seconds_left = self._record_failure()
-                if seconds_left <= 0:
-                    raise
-                _log.warning("%s: %s; retrying for another %.0f s", label, describe(error), seconds_left)
-            else:
-                self._failing_since = None
-                return result
-            current_cancellation().check()
-            time.sleep(min(seconds_left, delay * random.uniform(0.5, 1)))
-            delay = min(2 * delay, _LONGEST_DELAY_SECONDS)
 
-    def _record_failure(self) -> float:
-        now = time.monotonic()
-        if self._failing_since is None:
-            self._failing_since = now
-        return max(self._failing_since + RETRY_SECONDS, self._extended_until) - now
+        def should_retry(error: BaseException) -> bool:
+            if not isinstance(error, Exception) or not is_transient(error):
+                return False
+            if self._failing_since is None:
+                self._failing_since = time.monotonic()
+            seconds_left = self._seconds_left()
+            if seconds_left > 0:
+                _log.warning("%s: %s; retrying for another %.0f s", label, describe(error), seconds_left)
+            return seconds_left > 0
+
+        result = Retrying(retry=retry_if_exception(should_retry), wait=_BACKOFF, sleep=self._sleep)(operation)
+        self._failing_since = None
+        return result
+
+    def _seconds_left(self) -> float:
+        limit = math.inf if self._failing_since is None else self._failing_since + RETRY_SECONDS
+        return max(limit, self._extended_until) - time.monotonic()
+
+    def _sleep(self, seconds: float) -> None:
+        current_cancellation().check()
+        time.sleep(max(0, min(seconds, self._seconds_left())))
 
 
 def is_transient(error: BaseException) -> bool:

@@ -46,7 +46,6 @@ def clock(monkeypatch):
 
     clock.sleep = sleep
     monkeypatch.setattr(object_store, "time", clock)
-    monkeypatch.setattr(object_store, "time", clock)
     monkeypatch.setattr(AioEndpoint, "_sleep", no_sleep)
     monkeypatch.setattr("s3fs.core.asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": no_sleep}))
     return clock

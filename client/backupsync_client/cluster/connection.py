@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar
 from urllib.parse import quote, urlencode
 
 import msgspec
+from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from backupsync_client.cluster.access.auth import Impersonation, Login
 from backupsync_client.cluster.errors import (
@@ -221,11 +222,9 @@ class RetryPolicy:
 
 def with_retries(request: Callable[[], T]) -> T:
     """Call `request`, which must be safe to repeat, for up to `RETRY_SECONDS` of an outage."""
-    until = time.monotonic() + RETRY_SECONDS
-    while True:
-        try:
-            return request()
-        except Unreachable:
-            if time.monotonic() > until:
-                raise
-        time.sleep(0.5)
+    return Retrying(
+        retry=retry_if_exception_type(Unreachable),
+        stop=stop_after_delay(RETRY_SECONDS),
+        wait=wait_fixed(0.5),
+        reraise=True,
+    )(request)

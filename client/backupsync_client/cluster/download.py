@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tenacity import Retrying, retry_if_exception, stop_after_attempt
+
 from backupsync.checkpoints.extraction import extract_models
 from backupsync.checkpoints.layout import (
     ABANDONED,
@@ -241,13 +243,15 @@ def _final_or_extracted(folder: Path, request: ModelRequest) -> list[str]:
 def fetch_stored(place: str, kind: str, request: ModelRequest) -> list[Path]:
     """Copy a model from an object store or a directory. `kind` is "finished", "newest" or "best"."""
     download = partial(_download_from_store, ObjectStore(place), kind, request)
-    for _ in range(_ATTEMPTS - 1):
-        try:
-            return fetch_intact(download, request)
-        except StoreError as error:  # a running job may delete the checkpoint that is being read
-            if not isinstance(error.__cause__, FileNotFoundError):
-                raise
-    return fetch_intact(download, request)
+    retrying = Retrying(
+        retry=retry_if_exception(_was_deleted), stop=stop_after_attempt(_ATTEMPTS), reraise=True
+    )
+    return retrying(fetch_intact, download, request)
+
+
+def _was_deleted(error: BaseException) -> bool:
+    """Whether a file has gone, as when a running job deletes the checkpoint that is being read."""
+    return isinstance(error, StoreError) and isinstance(error.__cause__, FileNotFoundError)
 
 
 def _download_from_store(

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Final, Literal, NamedTuple
 
+from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_attempt, wait_exponential
+
 from backupsync import reasons
 from backupsync.planner.lifecycle.state.descriptions import truncate_middle
 from backupsync.protocol.control_api import Refusal
@@ -20,8 +22,9 @@ MAX_CACHED_COUNTS: Final = 4096
 """The most events whose counts the recorder remembers. It forgets the least recently written first."""
 REPEAT_SECONDS: Final = 30.0
 """For how long after an event was written an identical one is dropped, without raising its count."""
-RETRY_DELAYS: Final = (0.5, 2.0, 8.0, 30.0, 60.0)
-"""The seconds before each retry of an event. Later events wait meanwhile."""
+ATTEMPTS: Final = 6
+BACKOFF: Final = wait_exponential(multiplier=0.5, exp_base=4, max=60)
+"""The attempts to write an event span 100 s, longer than a restart of the API server. Later events wait."""
 COMPONENT: Final = "backupsync-operator"
 REFUSAL_EVENT_SECONDS: Final = 600.0
 """The minimum interval between two of a job's PeerRefused events with the same code."""
@@ -90,15 +93,16 @@ class EventRecorder:
 
     async def _write_with_retries(self, event: Object) -> None:
         """Write an event with retries: it may be the only record of why a job ended."""
-        for pause in (*RETRY_DELAYS, None):
-            try:
-                await self._write(event)
-            except ApiError as error:
-                if pause is not None and isinstance(error, Transient):
-                    await asyncio.sleep(pause)
-                    continue
-                _log.info("could not write the event %s: %s", event["metadata"]["name"], error)
-            return
+        retrying = AsyncRetrying(
+            retry=retry_if_exception_type(Transient),
+            stop=stop_after_attempt(ATTEMPTS),
+            wait=BACKOFF,
+            reraise=True,
+        )
+        try:
+            await retrying(self._write, event)
+        except ApiError as error:
+            _log.info("could not write the event %s: %s", event["metadata"]["name"], error)
 
     async def _write(self, event: Object) -> None:
         name = event["metadata"]["name"]

@@ -7,6 +7,7 @@ import aiohttp
 import pytest
 from kubernetes.aio.client import Configuration
 from kubernetes_fakes.fake_api import FakeApi, Refusal
+from tenacity import wait_none
 
 from backupsync.errors import BackupSyncError
 from backupsync_operator.k8s.api import Api
@@ -90,7 +91,7 @@ def test_a_rejected_event_does_not_block_later_ones() -> None:
 
 
 def test_an_event_is_retried_after_a_brief_outage(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("backupsync_operator.k8s.event_recorder.RETRY_DELAYS", (0.0, 0.0, 0.0))
+    monkeypatch.setattr("backupsync_operator.k8s.event_recorder.BACKOFF", wait_none())
 
     async def body(server: FakeApi, writer: Callable[[], EventRecorder]) -> None:
         path = "/api/v1/namespaces/default/events"
