@@ -15,11 +15,7 @@ _CONTROL: Final = re.compile(
 )
 """Matches a character that controls a terminal, breaks or reorders a line, or is invalid in UTF-8 or SVG."""
 _CUT_RECORD: Final = re.compile(r'(?:"(?:role|job|rank|attempt|epoch|process)": .*|\\n.*"|^[\w": ]*)\}$')
-"""Matches the end of one of BackupSync's JSON log lines, to recognize a line whose beginning the kubelet has
-cut off."""
-_CUT_FIELD: Final = re.compile(r'(?:.*"(?:message|traceback)": ")?((?:[^"\\]|\\.)*)"(?:, "role": .*)?\}')
-"""Matches a JSON log line whose beginning was cut off, and captures what is left of its message or
-traceback."""
+"""Matches the end of one of our JSON log lines."""
 _ROUTINE_LINE: Final = re.compile(r"\d\d:\d\d:\d\d\.\d{3} INFO ")
 """Begins a line of our text log that has the level INFO."""
 _INSTALLED_PACKAGE: Final = re.compile(r".*/(?:site|dist)-packages/(\w+)")
@@ -48,18 +44,17 @@ def printable_lines(text: str) -> str:
 def as_text(log: str, prefix: str = "") -> str:
     """Return `log` with each JSON record replaced by its message and traceback; other lines stay.
 
-    `prefix` goes before each message and may name `{level}`. The first line may have lost its beginning, as
-    a kubelet keeps only the last bytes of a log.
+    `prefix` goes before each message and may name `{level}`.
     """
     lines = []
     for index, line in enumerate(log.split("\n")):
+        # A kubelet keeps only the last bytes of a log.
+        is_cut_record = index == 0 and not line.startswith("{") and _CUT_RECORD.search(line)
         if (record := _record(line)) is not None:
             lines.append(f"{prefix.format(level=str(record.get('level')).upper())}{record['message']}")
             if record.get("traceback"):
                 lines.append(str(record["traceback"]))
-        elif index == 0 and not line.startswith("{") and _CUT_RECORD.search(line):
-            lines += _rest_of_record(line)
-        else:
+        elif not is_cut_record:
             lines.append(line)
     return "\n".join(lines)
 
@@ -83,14 +78,6 @@ def _record(line: str) -> dict[str, object] | None:
     except (ValueError, RecursionError):
         return None
     return record if isinstance(record, dict) and "message" in record else None
-
-
-def _rest_of_record(line: str) -> list[str]:
-    match = _CUT_FIELD.fullmatch(line)
-    try:
-        return [json.loads(f'"{match[1]}"')] if match else []
-    except ValueError:
-        return []
 
 
 class _TextFormatter(logging.Formatter):

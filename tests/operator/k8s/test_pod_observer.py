@@ -1,7 +1,6 @@
 """Converting pods into the planner's replicas."""
 
 import logging
-import re
 import subprocess
 import sys
 from typing import Any
@@ -420,8 +419,7 @@ def test_a_json_log_becomes_text_wherever_the_kubelet_truncated_it():
     for line in (first, second):
         for cut in range(1, len(line)):
             message = replica_of(pod(terminated(137, message=f"{line[cut:]}\n{third}"))).message
-            assert message.endswith("joined")
-            assert not re.search(r'": |}|\\n', message), line[cut:]
+            assert message == "joined", line[cut:]
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
