@@ -1,7 +1,6 @@
 """Reads recorded step times from CSV or JSONL files with the columns iteration, rank and seconds."""
 
 import csv
-import io
 import json
 import math
 import re
@@ -10,7 +9,7 @@ from itertools import islice, product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from backupsync.runtime.bounded_reading import read_bounded
+from backupsync.runtime.bounded_reading import read_bounded_text
 
 _DELIMITERS: Final[tuple[str, ...]] = (",", ";", "\t", "|")
 _HEADER_SEARCH_LINES: Final = 20
@@ -176,12 +175,7 @@ def read_recorded(path: Path) -> tuple[Times, list[RowProblem]]:
 
 
 def _read_rows(path: Path) -> Iterator[tuple[int, Any]]:
-    data = read_bounded(path, MAX_BYTES, _SHORTEN)
-    try:
-        text = io.TextIOWrapper(io.BytesIO(data), encoding="utf-8-sig").read()
-    except UnicodeDecodeError as error:
-        why = f"cannot be read as UTF-8 ({error.reason} at position {error.start}): save it as that"
-        raise _Unusable("recorded.path", str(path), why) from error
+    text = read_bounded_text(path, MAX_BYTES, _SHORTEN)
     _check_lines(text, path)
     if text.lstrip().startswith("```"):
         raise _Unusable("recorded.path", str(path), "is Markdown: remove the lines with ```")

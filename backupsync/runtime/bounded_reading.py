@@ -1,6 +1,7 @@
 """Reads files and lines up to a limit, so that a wrong file cannot exhaust the memory."""
 
 import errno
+import io
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,14 +14,35 @@ MAX_LINE_BYTES: Final = 128 << 20
 _BLOCK_BYTES: Final = 1 << 18
 
 
-class TooLargeError(OSError):
-    """A file or one of its lines exceeds its limit. Callers report it like any file that cannot be read."""
+class _UnusableFileError(OSError):
+    """Callers report it like any file that cannot be read."""
+
+    def __str__(self) -> str:
+        return str(self.strerror)
+
+
+class TooLargeError(_UnusableFileError):
+    """A file or one of its lines exceeds its limit."""
 
     def __init__(self, part: str, limit_bytes: int, remedy: str) -> None:
         super().__init__(errno.EFBIG, f"{part} is larger than {limit_bytes >> 20} MiB; {remedy}")
 
-    def __str__(self) -> str:
-        return str(self.strerror)
+
+class NotTextError(_UnusableFileError):
+    """A file is binary, or has another encoding."""
+
+    def __init__(self, reason: str, position: int) -> None:
+        why = f"it is not plain text in UTF-8 ({reason} at position {position}): save it as that"
+        super().__init__(errno.EILSEQ, why)
+
+
+def read_bounded_text(path: Path, limit_bytes: int, remedy: str) -> str:
+    """Like `read_bounded`, for UTF-8 with or without a byte order mark, and with any line endings."""
+    data = read_bounded(path, limit_bytes, remedy)
+    try:
+        return io.TextIOWrapper(io.BytesIO(data), encoding="utf-8-sig").read()
+    except UnicodeDecodeError as error:
+        raise NotTextError(error.reason, error.start) from error
 
 
 def read_bounded(path: Path, limit_bytes: int, remedy: str) -> bytes:

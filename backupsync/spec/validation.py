@@ -196,8 +196,6 @@ def read_text(path: Path, error: type[DocumentError]) -> str:
         return decode_yaml(read_bounded(path, MAX_BYTES, f"name a YAML file, and {DATA_REMEDY}"))
     except OSError as cause:
         raise error(str(path), [Problem("file", str(path), f"cannot be read: {cause}")]) from cause
-    except YamlProblem as cause:
-        raise error(str(path), [Problem("file", "", f"cannot be read: it {cause}")]) from cause
 
 
 def parse(text: str, source: str, model: type[M], error: type[DocumentError]) -> M:

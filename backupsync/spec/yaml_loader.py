@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import yaml
 
+from backupsync.runtime.bounded_reading import NotTextError
 from backupsync.runtime.formatting import describe_character
 from backupsync.spec.yaml_limits import DATA_REMEDY, MAX_BYTES, TOO_DEEP, SizeCheck, YamlProblem
 
@@ -91,12 +92,11 @@ _Loader.add_implicit_resolver(
 
 
 def decode_yaml(data: bytes) -> str:
-    """Return the text of a YAML file, which is UTF-8 or UTF-16. Raises YamlProblem."""
+    """Return the text of a YAML file, which is UTF-8 or UTF-16. Raises OSError."""
     try:
         encoding = yaml.reader.Reader(data).encoding
     except yaml.reader.ReaderError as error:
-        found = f"{error.character:#04x} at position {error.position}: {error.reason}"
-        raise YamlProblem(f"is not plain text in UTF-8 ({found}): save it as that") from error
+        raise NotTextError(error.reason, error.position) from error
     return data.decode(str(encoding)).removeprefix("\ufeff")
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 from pydantic import ValidationError
 
 from backupsync.errors import BackupSyncError
-from backupsync.runtime.bounded_reading import read_bounded
+from backupsync.runtime.bounded_reading import read_bounded_text
 from backupsync.runtime.file_status import exists, is_dir
 from backupsync.spec import ProgramSpec
 from backupsync.spec.yaml_limits import MAX_BYTES
@@ -168,16 +168,10 @@ class Requirements:
 def _lines(file: Path) -> Iterator[str]:
     """Return the lines of a requirements file, with continuations joined and comments removed."""
     try:
-        text = read_bounded(file, MAX_BYTES, "list only packages in it").decode("utf-8-sig")
+        text = read_bounded_text(file, MAX_BYTES, "list only packages in it")
     except OSError as error:
-        raise BackupSyncError(
-            f"--requirements {file}: cannot be read: {error.strerror}; name a local file"
-        ) from error
-    except UnicodeDecodeError as error:
-        raise BackupSyncError(
-            f"--requirements {file}: is not plain text in UTF-8 ({error.reason} at position {error.start}): "
-            "save it as that"
-        ) from error
+        remedy = "; name a local file" if isinstance(error, FileNotFoundError | IsADirectoryError) else ""
+        raise BackupSyncError(f"--requirements {file}: cannot be read: {error.strerror}{remedy}") from error
     lines = (re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines())
     continued = "\n".join(lines).replace("\\\n", "")
     return filter(None, (" ".join(line.split()) for line in continued.split("\n")))
