@@ -18,6 +18,7 @@ import msgspec
 
 from backupsync.protocol.control_api import SHARD_LOST, AggregatorStatus, Desired, LiveSettings
 from backupsync.protocol.launch_config import AggregatorLaunch
+from backupsync.runtime.atomic_files import write_atomically
 from backupsync.runtime.file_status import is_file
 from backupsync.upload import archive
 from backupsync_aggregator.network.connection_limits import CONNECTION_LIMIT
@@ -166,10 +167,8 @@ class ControlServer:
 
     def announce(self, path: Path, attempt: int) -> None:
         """Atomically write the server's port and the aggregator's `attempt` to a JSON file."""
-        temporary = path.with_name(f".{path.name}.{attempt}")
         try:
-            temporary.write_text(json.dumps({"port": self.port, "epoch": attempt}), encoding="utf-8")
-            temporary.replace(path)
+            write_atomically(path, json.dumps({"port": self.port, "epoch": attempt}).encode())
         except OSError as error:
             raise CannotBind(f"cannot write the HTTP port file {path}: {error}") from error
 

@@ -4,7 +4,6 @@ Times are in seconds. `wall_seconds` counts from the start of the first iteratio
 """
 
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -16,6 +15,7 @@ from backupsync.analysis.untrained import Untrained
 from backupsync.analysis.waiting.totals import TimeBreakdown
 from backupsync.errors import BackupSyncError
 from backupsync.reasons import Remark
+from backupsync.runtime.atomic_files import write_atomically
 from backupsync.runtime.bounded_reading import MAX_STORED_BYTES, read_bounded
 
 REPORT_VERSION = 1
@@ -381,16 +381,11 @@ class Report(Struct, frozen=True, kw_only=True):
             ReportError: The file cannot be written.
         """
         text = msgspec.json.format(msgspec.json.encode(self), indent=1)
-        temporary = path.with_name(f".{path.name}.tmp")
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            temporary.write_bytes(text + b"\n")
-            temporary.replace(path)
+            write_atomically(path, text + b"\n")
         except OSError as error:
             raise ReportError(f"report {path}: cannot be written: {error}") from error
-        finally:
-            with suppress(OSError):  # already renamed, or never created
-                temporary.unlink()
 
 
 def read_report(path: Path) -> Report:

@@ -1,8 +1,6 @@
 """Receives, downloads and unpacks a project's archive. Only an archive with the right SHA-256 is used."""
 
 import hashlib
-import os
-import secrets
 import shutil
 import sys
 import tarfile
@@ -16,6 +14,7 @@ from typing import IO, Final
 
 from backupsync.errors import BackupSyncError
 from backupsync.protocol.wire.auth import derive_key
+from backupsync.runtime.atomic_files import replacing
 from backupsync.runtime.file_status import exists
 
 ROUTE: Final = "/project"
@@ -36,16 +35,10 @@ def receive(stream: IO[bytes], file: Path, sha256: str, size: int) -> None:
     file.parent.mkdir(exist_ok=True)
     for earlier in set(file.parent.iterdir()) - {file}:  # of earlier jobs and interrupted uploads
         earlier.unlink(missing_ok=True)
-    part = file.with_name(f"{secrets.token_hex(8)}.part")
-    try:
-        with part.open("w+b") as written:
-            while chunk := stream.read(min(_CHUNK_BYTES, size - written.tell())):
-                written.write(chunk)
-            _verify(written, sha256)
-            os.fsync(written.fileno())
-        part.replace(file)
-    finally:
-        part.unlink(missing_ok=True)
+    with replacing(file, durable=True) as written:
+        while chunk := stream.read(min(_CHUNK_BYTES, size - written.tell())):
+            written.write(chunk)
+        _verify(written, sha256)
 
 
 def wait_for(file: Path, idle_seconds: float = IDLE_SECONDS) -> None:

@@ -57,6 +57,7 @@ from backupsync.errors import CheckpointError, Fenced
 from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.protocol.wire.schema import Schema, is_program_state
 from backupsync.reasons import Remark
+from backupsync.runtime.atomic_files import sync_folder
 from backupsync.spec import JobSpec
 from backupsync_aggregator.checkpoints.migration import with_current_names
 from backupsync_aggregator.checkpoints.model_files import stale_files
@@ -218,18 +219,6 @@ class Claims:
 def taken_by_another_run(location: Path | str) -> Fenced:
     """Build the error for a checkpoint location that was emptied, and then claimed by another run."""
     return Fenced(f"{location}: another run has taken over this directory, so this job may not write to it")
-
-
-def sync_folder(folder: Path) -> None:
-    """Make renames and creations in `folder` durable."""
-    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(handle)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some network file systems cannot, and need not
-            raise
-    finally:
-        os.close(handle)
 
 
 @dataclass(frozen=True, slots=True)

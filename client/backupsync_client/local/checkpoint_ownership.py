@@ -20,9 +20,9 @@ from backupsync.checkpoints.layout import ABANDONED, CLAIMS, EVALUATING, INITIAL
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.resume_iteration import RECORD_PATTERN
 from backupsync.errors import BackupSyncError
+from backupsync.runtime.atomic_files import temporary_prefix, write_atomically
 from backupsync.runtime.file_status import is_dir, is_symlink
 from backupsync.spec.store_urls import is_store_url
-from backupsync_client.local.files import temporary_prefix, write_atomically
 from backupsync_client.retired_jobs import PROGRESS_FILE
 
 with suppress(ImportError):  # the command line also imports this module on Windows
@@ -120,7 +120,7 @@ def claim(path: Path, job: str, uid: str) -> None:
     try:
         path.mkdir(parents=True, exist_ok=True)
         marker = msgspec.json.encode(Owner(job, uid)) + b"\n"
-        write_atomically(path / MARKER, marker, mode=0o644)
+        write_atomically(path / MARKER, marker, durable=True, mode=0o644)
     except OSError as error:
         raise _path_error(path, f"cannot be written: {error.strerror}") from error
 

@@ -1,7 +1,6 @@
-"""Atomic writes and file locks for the state directory."""
+"""File locks for the state directory, and the ends of its logs."""
 
 import os
-import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -13,29 +12,6 @@ with suppress(ImportError):  # the command line also imports this module on Wind
     import fcntl
 
 _LOCK_TIMEOUT_SECONDS = 1.0
-
-
-def write_atomically(path: Path, data: bytes, *, durable: bool = True, mode: int = 0o600) -> None:
-    """Replace the content and `mode` of `path` atomically, with fsync if `durable`. Raises OSError."""
-    handle, name = tempfile.mkstemp(prefix=temporary_prefix(path.name), dir=path.parent)
-    try:
-        with os.fdopen(handle, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fchmod(file.fileno(), mode)
-            if durable:
-                os.fsync(file.fileno())
-        Path(name).replace(path)
-    except BaseException:
-        Path(name).unlink(missing_ok=True)
-        raise
-    if durable:
-        _sync_directory(path.parent)
-
-
-def temporary_prefix(name: str) -> str:
-    """Return the prefix of the temporary file that `write_atomically` writes and then renames to `name`."""
-    return f".{name}-"
 
 
 def state_directory_error(path: Path, why: str) -> BackupSyncError:
@@ -55,14 +31,6 @@ def tail(path: Path, lines: int, limit: int = 64 * 1024) -> str:
     except OSError:
         return ""
     return "\n".join(text.rstrip().splitlines()[-lines:])
-
-
-def _sync_directory(path: Path) -> None:
-    handle = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
 
 
 class JobLock:

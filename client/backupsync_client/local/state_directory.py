@@ -24,6 +24,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 from backupsync.planner.stragglers import WorkerHealth
+from backupsync.runtime.atomic_files import write_atomically
 from backupsync.runtime.bounded_reading import MAX_STORED_BYTES, read_bounded
 from backupsync.runtime.file_status import exists, is_dir, is_symlink, names_in
 from backupsync.spec import BackupSyncJob, stored_job
@@ -34,7 +35,6 @@ from backupsync_client.local.files import (
     exclusive_lock,
     state_directory_error,
     tail,
-    write_atomically,
 )
 from backupsync_client.retired_jobs import refusal
 
@@ -197,7 +197,7 @@ class JobDirectory:
             for folder in (self.logs, self.ports):
                 folder.mkdir(exist_ok=True)
             if not exists(self.key_file):
-                write_atomically(self.key_file, secrets.token_bytes(32).hex().encode())
+                _write_private(self.key_file, secrets.token_bytes(32).hex().encode())
         except OSError as error:
             raise state_directory_error(self.path, f"cannot be written: {error.strerror}") from error
 
@@ -231,7 +231,7 @@ class JobDirectory:
     def write_job(self, job: BackupSyncJob, *, exclude_unset: bool = False) -> None:
         """Replace the stored manifest, job.json. A running job picks up the change."""
         text = job.model_dump_json(by_alias=True, indent=2, exclude_unset=exclude_unset)
-        write_atomically(self.job_file, text.encode() + b"\n")
+        _write_private(self.job_file, text.encode() + b"\n")
 
     def editing(self) -> AbstractContextManager[None]:
         """Lock the manifest against concurrent edits."""
@@ -257,7 +257,7 @@ class JobDirectory:
 
     def write_settings(self, settings: RunSettings) -> None:
         """Save the run's settings to run.json. The job counts as existing once that file does."""
-        write_atomically(self.settings_file, msgspec.json.format(msgspec.json.encode(settings)) + b"\n")
+        _write_private(self.settings_file, msgspec.json.format(msgspec.json.encode(settings)) + b"\n")
 
     def original(self) -> Path | None:
         """Return the folder that this one is a copy of, if that still holds the same run."""
@@ -277,11 +277,11 @@ class JobDirectory:
 
     def write_status(self, status: JobStatus, *, durable: bool = True) -> None:
         """Save the status, which a reconcile must do before it starts or stops any process."""
-        write_atomically(self.status_file, msgspec.json.encode(status_document(status)), durable=durable)
+        _write_private(self.status_file, msgspec.json.encode(status_document(status)), durable=durable)
 
     def write_explanation(self, lines: tuple[str, ...]) -> None:
         """Save the lines that explain the latest reconcile's decisions, for `backupsync explain`."""
-        write_atomically(self.explanation_file, msgspec.json.encode(lines), durable=False)
+        _write_private(self.explanation_file, msgspec.json.encode(lines), durable=False)
 
     def read_explanation(self) -> tuple[str, ...]:
         """Return the saved lines that explain the latest reconcile's decisions, if there are any."""
@@ -289,7 +289,7 @@ class JobDirectory:
 
     def write_verdicts(self, verdicts: tuple[WorkerHealth, ...]) -> None:
         """Save the latest health of each worker for `backupsync explain`."""
-        write_atomically(self.verdicts_file, msgspec.json.encode(verdicts), durable=False)
+        _write_private(self.verdicts_file, msgspec.json.encode(verdicts), durable=False)
 
     def read_verdicts(self) -> tuple[WorkerHealth, ...]:
         """Return the latest health of each worker; empty before the first assessment."""
@@ -339,3 +339,7 @@ def _decoding(path: Path) -> Iterator[None]:
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         message = f"{path} is corrupt: {error}; {_START_OVER}"
         raise BackupSyncError(message) from error
+
+
+def _write_private(path: Path, data: bytes, *, durable: bool = True) -> None:
+    write_atomically(path, data, durable=durable, mode=0o600)

@@ -8,10 +8,11 @@ from documents import manifest_text
 
 from backupsync.errors import BackupSyncError
 from backupsync.planner.lifecycle.types import AggregatorIntent, JobStatus
+from backupsync.runtime.atomic_files import write_atomically
 from backupsync.runtime.oom_counter import oom_kills
 from backupsync.spec import parse_manifest
 from backupsync_client.local import checkpoint_ownership
-from backupsync_client.local.files import tail, write_atomically
+from backupsync_client.local.files import tail
 from backupsync_client.local.state_directory import JobDirectory, RunSettings, state_root
 
 

@@ -14,6 +14,7 @@ import psutil
 from msgspec import structs
 
 from backupsync.protocol.launch_config import START_VARIABLE, WorkerLaunch
+from backupsync.runtime.atomic_files import write_atomically
 from backupsync.runtime.exit_codes import Exit
 
 _STANDARD_STREAMS: Final = 3
@@ -73,10 +74,8 @@ def with_next_start(launch: WorkerLaunch) -> WorkerLaunch:
     with contextlib.suppress(OSError, ValueError):
         earlier = int(file.read_text(encoding="ascii"))
     launch = structs.replace(launch, start=max(launch.start, earlier + 1))
-    temporary = file.with_name(f".{_COUNTER}.{os.getpid()}")
     with contextlib.suppress(OSError):
-        temporary.write_text(str(launch.start), encoding="ascii")
-        temporary.replace(file)
+        write_atomically(file, str(launch.start).encode())
     return launch
 
 

@@ -5,7 +5,6 @@ No label identifies the worker: identity comes from service discovery, never fro
 
 import json
 import logging
-import os
 import socket
 import threading
 from functools import cache, partial
@@ -17,6 +16,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, star
 
 from backupsync.errors import BackupSyncError
 from backupsync.protocol.wire.messages import Timing
+from backupsync.runtime.atomic_files import write_atomically
 
 Phase = Literal["starting", "waiting", "data", "compute", "push", "evaluate"]
 _BUCKETS = (
@@ -146,7 +146,7 @@ class MetricsServer:
         self._thread: threading.Thread = thread
         self.port = int(server.server_port)
         if file:
-            _write_atomically(Path(file), json.dumps({"port": self.port}))
+            _announce(Path(file), self.port)
         _log.debug("serving Prometheus metrics on port %d", self.port)
 
     def close(self) -> None:
@@ -156,11 +156,9 @@ class MetricsServer:
         self._thread.join()
 
 
-def _write_atomically(path: Path, text: str) -> None:
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+def _announce(path: Path, port: int) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        temporary.write_text(text, encoding="ascii")
-        temporary.replace(path)
+        write_atomically(path, json.dumps({"port": port}).encode())
     except OSError as error:
         raise BackupSyncError(f"metrics file {path}: cannot be written: {error}") from error

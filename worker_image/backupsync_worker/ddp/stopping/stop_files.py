@@ -16,6 +16,7 @@ from typing import TypeVar
 import msgspec
 
 from backupsync.protocol.wire.ddp_messages import StopAfterStep
+from backupsync.runtime.atomic_files import write_atomically
 from backupsync.runtime.file_status import exists
 
 T = TypeVar("T")
@@ -118,10 +119,8 @@ class StopFiles:
     def _write(self, name: str, value: object) -> None:
         if value is None:
             (self._directory / name).unlink(missing_ok=True)
-            return
-        partial = self._directory / f"partial-{name}"
-        partial.write_bytes(msgspec.json.encode(value))
-        partial.rename(self._directory / name)
+        else:
+            write_atomically(self._directory / name, msgspec.json.encode(value))
 
     def _read(self, name: str, kind: type[T]) -> T | None:
         try:
