@@ -1,4 +1,4 @@
-"""Formats fractions, durations, counts and ranks for messages."""
+"""Formats fractions, durations, sizes, counts and ranks for messages."""
 
 import unicodedata
 from collections.abc import Collection, Iterable, Sequence
@@ -15,11 +15,12 @@ def percent(ratio: float) -> str:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration as `0.35 s`, `12 s`, `2 min 5 s` or `1 h 20 min`."""
+    """Format a duration as `0.35 s`, `12 s`, `2 min 5 s`, `14 min` or `1 h 20 min`."""
     if seconds < 60:
         return f"{seconds:.2g} s"
     minutes, rest = divmod(int(seconds), 60)
-    return f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
+    text = f"{minutes} min {rest} s" if minutes < 60 else f"{minutes // 60} h {minutes % 60} min"
+    return text.removesuffix(" 0 s").removesuffix(" 0 min")
 
 
 def format_short_duration(seconds: float) -> str:
@@ -32,6 +33,15 @@ def format_short_duration(seconds: float) -> str:
     if hours:
         return f"{hours}h{minutes}m"
     return f"{minutes}m{rest}s" if minutes else f"{rest}s"
+
+
+def format_size(size_bytes: float) -> str:
+    """Format a number of bytes as `840 B` or `1.24 MB`."""
+    for unit in ("B", "kB", "MB"):
+        if size_bytes < 999.5:  # anything larger rounds to the next unit
+            return f"{size_bytes:.3g} {unit}"
+        size_bytes /= 1000
+    return f"{size_bytes:.3g} GB"
 
 
 def format_count(count: int, singular: str, plural: str = "") -> str:

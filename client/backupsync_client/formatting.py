@@ -9,7 +9,7 @@ from backupsync.analysis.waiting.time_shares import describe_shares
 from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.protocol.status_fields import AppliedRule, JobTime, TrainingMetrics
-from backupsync.runtime.formatting import percent
+from backupsync.runtime.formatting import format_short_duration, percent
 from backupsync.runtime.logs import printable
 
 _MAX_EXACT = 1e12
@@ -66,16 +66,6 @@ def number(value: float | None) -> str:
 def count(value: int | None) -> str:
     """Format a count with thousands separators, and None as a dash."""
     return "–" if value is None else f"{value:,}"
-
-
-def size(value: int) -> str:
-    """Format a number of bytes: 840 B, 1.24 MB."""
-    scaled = float(value)
-    for unit in ("B", "kB", "MB"):
-        if scaled < 999.5:  # anything larger rounds to the next unit
-            return f"{scaled:.3g} {unit}"
-        scaled /= 1000
-    return f"{scaled:.3g} GB"
 
 
 def metrics_text(values: Mapping[str, float]) -> str:
@@ -184,14 +174,8 @@ def wrap_lines(text: str, width: int) -> Iterator[str]:
 
 
 def age(since: datetime | None, now: datetime) -> str:
-    """Format the time from `since` to `now` like kubectl (12s, 5m, 3h, 4d); a dash if `since` is None."""
-    if since is None:
-        return "–"
-    seconds = max(0, int((now - since).total_seconds()))
-    for size, unit in ((86400, "d"), (3600, "h"), (60, "m")):
-        if seconds >= 2 * size:
-            return f"{seconds // size}{unit}"
-    return f"{seconds}s"
+    """Format the time from `since` to `now` for a table; a dash if `since` is None."""
+    return "–" if since is None else format_short_duration(max(0, (now - since).total_seconds()))
 
 
 def without_repeated_ending(message: str, earlier: str, reference: str = "the rest is as above") -> str:

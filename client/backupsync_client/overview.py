@@ -10,7 +10,7 @@ from backupsync.analysis.waiting.causes import CAUSES, CURABLE
 from backupsync.analysis.waiting.common_delays import BEFORE_RESUME, CAUSE_OF_PART
 from backupsync.analysis.waiting.slow_workers import LASTING_SECONDS, SlowWorker
 from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
-from backupsync.planner.lifecycle.state.descriptions import duration, on_node, truncate_middle
+from backupsync.planner.lifecycle.state.descriptions import on_node, truncate_middle
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.protocol.status_fields import GAP_NOT_CLOSING, Member
 from backupsync.reasons import groups
@@ -460,7 +460,7 @@ def _replacement(job: Job, member: Member, slow: SlowWorker | None, remedy: str)
         if slow.lost_seconds < due_seconds:
             missing.append(f"cost {due_seconds:,.0f} s ({slow.lost_seconds:,.0f} s so far)")
         if slow.seconds < LASTING_SECONDS:
-            missing.append(f"been slow for {duration(LASTING_SECONDS)}")
+            missing.append(f"been slow for {format_duration(LASTING_SECONDS)}")
     when = f"once it has {' and '.join(missing)}" if missing else "if it stays slow"
     return f"it is replaced automatically {when}; to gain time before that, {remedy}"
 
@@ -491,5 +491,5 @@ def _healthy(details: JobDetails) -> Answer:
         why += f"; {loss.description}, {comment}"
     next_step = "nothing to do"
     if job.progress.eta_seconds is not None:
-        next_step += f"; training ends in about {duration(round(job.progress.eta_seconds))}"
+        next_step += f"; training ends in about {format_duration(round(job.progress.eta_seconds))}"
     return Answer("is training normally", why, next_step, loss.findings if loss else ())

@@ -18,7 +18,7 @@ from backupsync.analysis.waiting.totals import TimeBreakdown, finding_percent, h
 from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
 from backupsync.protocol.status_fields import AppliedRule, JobTime, Member
 from backupsync.report.comparison import label_metrics
-from backupsync.runtime.formatting import format_ranks, percent, shorten
+from backupsync.runtime.formatting import format_ranks, format_size, percent, shorten
 from backupsync.runtime.logs import printable
 from backupsync_client.formatting import (
     clock,
@@ -30,7 +30,6 @@ from backupsync_client.formatting import (
     missed_saving_lines,
     number,
     seconds,
-    size,
     skipping_fields,
 )
 from backupsync_client.job_types import Condition
@@ -257,7 +256,7 @@ def _is_timed(row: ShardRow) -> bool:
 
 
 def _parameters(row: ShardRow) -> str:
-    return size(row.parameter_bytes) if row.parameter_bytes else "–"
+    return format_size(row.parameter_bytes) if row.parameter_bytes else "–"
 
 
 def _is_process(row: WorkerRow) -> bool:

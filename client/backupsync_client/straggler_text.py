@@ -6,10 +6,10 @@ from typing import Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.analysis.waiting.slow_workers import LASTING_SECONDS
-from backupsync.planner.lifecycle.state.descriptions import can_detect, duration
+from backupsync.planner.lifecycle.state.descriptions import can_detect
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.planner.stragglers.detection import detection_latency, window_length, windows_needed
-from backupsync.runtime.formatting import format_ranks
+from backupsync.runtime.formatting import format_duration, format_ranks
 from backupsync.spec.stragglers import FULL_BATCH_SHARE, StragglerRule, StragglerSpec
 
 _SAMPLES_MARGIN: Final = 2
@@ -59,7 +59,7 @@ def describe_break_even(settings: StragglerSpec, total: int, price: float, *, pa
         cost = f"{PRICE_MULTIPLE * price:,.0f} s, which is twice the {price:,.0f} s that a new pod costs"
     yield (
         f"stragglers: rule BreakEven, {mode}; a replacement pays once a worker has been slow for "
-        f"{duration(LASTING_SECONDS)} and has cost the job {cost}"
+        f"{format_duration(LASTING_SECONDS)} and has cost the job {cost}"
     )
 
 
@@ -88,21 +88,22 @@ def _describe_limits(
     settings: StragglerSpec, backups: int, iterations_per_second: float, *, paused: bool
 ) -> Iterator[str]:
     mode = _describe_mode(settings, paused=paused)
-    windows = f"at least {settings.window.iterations} iterations and {duration(settings.window.seconds)} each"
+    window = settings.window
+    windows = f"at least {window.iterations} iterations and {format_duration(window.seconds)} each"
     if not (math.isfinite(iterations_per_second) and iterations_per_second > 0):
         yield f"stragglers: {mode}; workers are compared over metrics windows of {windows}"
         return
     seconds = 1.0 / iterations_per_second
-    length = duration(window_length(settings, seconds))
+    length = format_duration(window_length(settings, seconds))
     yield (
         f"stragglers: {mode}; workers are compared over metrics windows of {length} at the current "
         f"{seconds:.3g} s per iteration ({windows})"
     )
     slack = f"at most {backups} of the workers are" if backups else "no worker is"
     patience = settings.patience
-    with_slack = duration(detection_latency(settings, seconds, slack=True))
-    without_slack = duration(detection_latency(settings, seconds, slack=False))
-    from_start = duration(windows_needed(settings, backups) * window_length(settings, seconds))
+    with_slack = format_duration(detection_latency(settings, seconds, slack=True))
+    without_slack = format_duration(detection_latency(settings, seconds, slack=False))
+    from_start = format_duration(windows_needed(settings, backups) * window_length(settings, seconds))
     yield (
         f"stragglers: a worker that becomes slow is detected within {with_slack} (the current metrics window "
         f"and {patience.with_slack} more) if {slack} slow, and otherwise within {without_slack} (the current "

@@ -52,7 +52,7 @@ def test_the_status_the_report_and_the_plan_recommend_shards(jobs: Callable[[str
     assert traffic.parameter_bytes == pytest.approx(traffic.gradient_bytes, abs=4 * 64)
     [warning] = job.status.progress.remarks
     assert warning.fact.startswith("the aggregator's link limits the job"), warning
-    assert "sends and receives 3 MB" in warning.fact and warning.remedy.startswith(
+    assert "sends and receives 3.02 MB" in warning.fact and warning.remedy.startswith(
         "set aggregation.shards: 3 and aggregation.mirrorShards: true "
     )
     assert job.report["remarks"] == [msgspec.to_builtins(warning)]

@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 
-from backupsync.planner.lifecycle.state.descriptions import duration
 from backupsync.planner.stragglers.detection import detection_latency
+from backupsync.runtime.formatting import format_duration
 from backupsync.spec.stragglers import StragglerSpec
 from backupsync_client.straggler_text import RankHealth, describe_detection, describe_health
 
@@ -87,7 +87,7 @@ def test_ranks_with_the_same_result_share_a_line():
 
 @pytest.mark.parametrize(
     ("seconds", "message"),
-    [(0.25, "0.25 s"), (119, "119 s"), (120, "2 min"), (7199, "120 min"), (9000, "2.5 h")],
+    [(0.25, "0.25 s"), (119, "1 min 59 s"), (120, "2 min"), (7200, "2 h"), (9000, "2 h 30 min")],
 )
 def test_durations_use_a_suitable_unit(seconds, message):
-    assert duration(seconds) == message
+    assert format_duration(seconds) == message

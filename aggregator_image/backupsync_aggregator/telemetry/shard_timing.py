@@ -6,13 +6,14 @@ or a slow network, which delay all shards alike, make no shard slow.
 """
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median, median_low
 from typing import Final
 
 from backupsync.protocol.status_fields import ShardMetrics
+from backupsync.report.stats import quantile
 
 _WINDOW_ITERATIONS: Final = 10
 _WINDOW_SECONDS: Final = 3.0
@@ -60,13 +61,14 @@ class _Shard:
     def step_seconds(self) -> float | None:
         return median(self.steps) if self.steps else None
 
-    def delay(self, quantile: float) -> float:
-        return max(0.0, _quantile(self.arrival_lags, quantile) + _quantile(self.step_lags, quantile))
+    def delay(self, share: float) -> float:
+        measured = [lags for lags in (self.arrival_lags, self.step_lags) if lags]
+        return max(0.0, sum(quantile(sorted(lags), share) for lags in measured))
 
     def close_window(self, iteration_seconds: float, *, expected_behind: bool) -> None:
         limit = max(_MIN_SECONDS, _MIN_SHARE * iteration_seconds)
         if self.arrival_lags or self.step_lags:
-            self.delay_seconds = self.delay(quantile=0.5)
+            self.delay_seconds = self.delay(share=0.5)
             delay = 0.0 if expected_behind else self.delay(_JUDGED_QUANTILE)
             is_lagging = delay >= max(_MIN_SECONDS, _LAGGING_SHARE * iteration_seconds)
             self.lagging = self.lagging + 1 if is_lagging else 0
@@ -174,7 +176,3 @@ def _lags(times: Mapping[int, float]) -> dict[int, float]:
         return {}
     usual = median_low(times.values())
     return {index: at - usual for index, at in times.items()}
-
-
-def _quantile(values: Sequence[float], quantile: float) -> float:
-    return sorted(values)[int(quantile * len(values))] if values else 0.0

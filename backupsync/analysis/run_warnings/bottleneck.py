@@ -8,6 +8,7 @@ from msgspec import Struct
 from backupsync import reasons
 from backupsync.analysis.shard_advisor import ExchangeModel
 from backupsync.reasons import Remark
+from backupsync.runtime.formatting import format_size
 from backupsync.spec import features, suggestions
 from backupsync.trace import Gradient, Iteration, Traffic
 
@@ -110,7 +111,7 @@ def find_bottleneck(
         remedy += ", or give the aggregator more CPUs"
     else:
         moved = recent.machines * traffic.worker_bytes
-        rate = f"{moved / 1e6:,.0f} MB at about {moved * 8 / usual.transfer / 1e9:.2g} Gbit/s"
+        rate = f"{format_size(moved)} at about {moved * 8 / usual.transfer / 1e9:.2g} Gbit/s"
         fact = (
             f"the aggregator's link limits the job: {times}, while the aggregator sends and receives {rate}"
         )

@@ -73,7 +73,7 @@ def test_the_view_fits_and_shows_everything(width):
     text = drawn(render_job(job(), now=NOW), width)
     assert max(map(len, text.splitlines())) <= width
     for message in (
-        "digits  Running  BackupSync  N=4 b=2  5/6 workers live  age 3m  in team",
+        "digits  Running  BackupSync  N=4 b=2  5/6 workers live  age 3m0s  in team",
         "iteration 212/400  8.92/s  0:21 left",
         "loss 0.2345   examples 27,136   accuracy 0.91",
         "digits-aggregator-2  ready  on node-b  1 disruption  checkpoint at",
@@ -169,7 +169,7 @@ def test_an_event_line_has_time_reason_and_object():
 
 
 @pytest.mark.parametrize(
-    ("seconds", "message"), [(0, "0s"), (119, "119s"), (120, "2m"), (7200, "2h"), (200_000, "2d"), (-5, "0s")]
+    ("seconds", "message"), [(0, "0s"), (119, "1m59s"), (7200, "2h0m"), (200_000, "2d7h"), (-5, "0s")]
 )
 def test_ages_are_formatted_like_kubectl(seconds, message):
     assert age(datetime.fromtimestamp(NOW.timestamp() - seconds, UTC), NOW) == message

@@ -22,10 +22,11 @@ from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOT
 from backupsync.planner.lifecycle.roles.recovery.failures import node_of
 from backupsync.planner.lifecycle.roles.sharding.shard_failures import cancel_move
 from backupsync.planner.lifecycle.roles.sharding.shards import allocate_shard, candidate_for
-from backupsync.planner.lifecycle.state.descriptions import describe_lost_node, duration, name_of, on_node
+from backupsync.planner.lifecycle.state.descriptions import describe_lost_node, name_of, on_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types import ShardIntent
 from backupsync.planner.moves import MAX_RETRY_SECONDS, POLICIES, Cause, Move, Withdraw, budget_refusal
+from backupsync.runtime.formatting import format_duration
 from backupsync.spec.stragglers import StragglerMode
 
 _FOUND_NO_ROOM: Final = reasons.SHARD_MOVE_CANCELLED
@@ -145,8 +146,8 @@ def _check_budget(draft: PlanBuilder, shard: ShardIntent) -> bool:
     else:
         message = (
             f"{name_of(shard.id)} is slow but is not moved, because spec.stragglers.budget.{refusal.field} "
-            f"allows only {refusal.used} moves within {duration(settings.budget.period_seconds)}; give the "
-            "shards more CPU or a faster network"
+            f"allows only {refusal.used} moves within {format_duration(settings.budget.period_seconds)}; "
+            "give the shards more CPU or a faster network"
         )
         _warn_once(draft, shard, reasons.SHARD_BUDGET_EXHAUSTED, message)
     return False
@@ -192,7 +193,7 @@ def _report_slow(draft: PlanBuilder) -> None:
             slow.append(effect)
         else:
             slow.append(f"every iteration waits for {who}")
-            by = f" by {duration(delay)}" if delay else ""
+            by = f" by {format_duration(delay)}" if delay else ""
             effect = f"{who} delays every iteration{by}, and backup workers cannot compensate for that"
         if _FOUND_NO_ROOM in shard.told:
             slow.append("its replacement waits for room on another node, or for quota")

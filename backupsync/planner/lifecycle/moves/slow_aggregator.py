@@ -10,7 +10,6 @@ from backupsync import reasons
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.moves.aggregator_move import why_aggregator_stays
 from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_paused
-from backupsync.planner.lifecycle.state.descriptions import duration
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types import AggregatorMove, Replica, SlowAggregatorState
 from backupsync.planner.lifecycle.types.changes import takes_fields_of
@@ -19,6 +18,7 @@ from backupsync.planner.stragglers import break_even
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.planner.stragglers.remediation_history import with_suspicion
 from backupsync.protocol.control_api import AggregatorTiming
+from backupsync.runtime.formatting import format_duration
 from backupsync.spec import suggestions
 from backupsync.spec.quantities import cpu_limit_of, parse_quantity
 from backupsync.spec.stragglers import StragglerMode, StragglerRule
@@ -141,7 +141,7 @@ def _differs(reported: AggregatorTiming, latest: AggregatorTiming) -> bool:
 
 def _describe_delay(timing: AggregatorTiming) -> str:
     usual = timing.iteration_seconds - timing.delay_seconds
-    delay = f"iterations take {duration(timing.iteration_seconds)} instead of {duration(usual)}"
+    delay = f"iterations take {format_duration(timing.iteration_seconds)} instead of {format_duration(usual)}"
     evidence = _EVIDENCE.get(timing.cause or "")
     return delay if evidence is None else f"{delay}, because {evidence}"
 
@@ -178,7 +178,7 @@ def _exhausted_budget(draft: PlanBuilder) -> str:
         return ""
     return (
         f"it has used up spec.stragglers.budget.perRank ({budget.per_rank}) within "
-        f"{duration(budget.period_seconds)}"
+        f"{format_duration(budget.period_seconds)}"
     )
 
 
@@ -188,14 +188,14 @@ def _why_not_now(draft: PlanBuilder, timing: AggregatorTiming) -> str:
     seconds_left = None if draft.status.progress is None else draft.status.progress.eta_seconds
     lost_share = timing.delay_seconds / timing.iteration_seconds if timing.iteration_seconds else 1.0
     if not break_even.repays_at_rate(lost_share, price, seconds_left):
-        return f"it is not moved, because training ends before a move has repaid its {duration(price)}"
+        return f"it is not moved, because training ends before a move has repaid its {format_duration(price)}"
     if (cooldown := _budget_refusal(draft)) is not None:
         draft.requeue_at(cooldown.until)
         return "it was moved recently, and is not moved again before spec.stragglers.cooldown has passed"
     if timing.slow_seconds < AGGREGATOR_LASTING_SECONDS or timing.lost_seconds < PRICE_MULTIPLE * price:
         return (
-            f"a move is due once the slowdown has lasted {duration(AGGREGATOR_LASTING_SECONDS)} and cost "
-            f"the job {duration(PRICE_MULTIPLE * price)}"
+            f"a move is due once the slowdown has lasted {format_duration(AGGREGATOR_LASTING_SECONDS)} and "
+            f"cost the job {format_duration(PRICE_MULTIPLE * price)}"
         )
     return ""
 
@@ -238,14 +238,15 @@ def _judge_move(draft: PlanBuilder, replica: Replica, move: AggregatorMove, timi
         _update(draft, useless_moves=0)
         _end_slowdown(
             draft,
-            f"iterations take {duration(timing.iteration_seconds)} with the aggregator on node "
-            f"{replica.node}, and took {duration(before.iteration_seconds)} on node {move.node}",
+            f"iterations take {format_duration(timing.iteration_seconds)} with the aggregator on node "
+            f"{replica.node}, and took {format_duration(before.iteration_seconds)} on node {move.node}",
         )
     elif _record_if_new(draft, reasons.AGGREGATOR_STILL_SLOW):
         message = (
             f"moving the aggregator from node {move.node} to node {replica.node} did not help: iterations "
-            f"take {duration(timing.iteration_seconds)}, and took {duration(before.iteration_seconds)}; it "
-            "stays there; raise resources.requests.cpu in spec.aggregator.template"
+            f"take {format_duration(timing.iteration_seconds)}, and took "
+            f"{format_duration(before.iteration_seconds)}; it stays there; raise "
+            "resources.requests.cpu in spec.aggregator.template"
         )
         if not draft.status.shards and (changes := suggestions.auto_shards(draft.spec)):
             message += f", or {suggestions.instruction(changes)}"

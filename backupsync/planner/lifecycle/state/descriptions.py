@@ -198,10 +198,3 @@ def can_detect(settings: StragglerSpec, total: int, applied: StragglerRule = Str
     """Whether `total` workers are enough for the rule `applied` to find a slow one."""
     peers_needed = 1 if applied is StragglerRule.BREAK_EVEN else settings.minimum_peers
     return total > peers_needed
-
-
-def duration(seconds: float) -> str:
-    """Format a duration in a suitable unit: `8.5 s`, `14 min`, `2.0 h`."""
-    if seconds < 120:
-        return f"{seconds:.3g} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"

@@ -15,6 +15,7 @@ from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.checkpoints.safetensors_file import model_iteration
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.file_status import is_dir
+from backupsync.runtime.formatting import format_size
 from backupsync.spec.store_urls import is_store_url, store_url_problem
 from backupsync_client.cli.backend import Backend, CommandResult
 from backupsync_client.cli.backend_selection import with_cluster_default
@@ -24,7 +25,7 @@ from backupsync_client.cli.options import JobName, Output, OutputOption, Overwri
 from backupsync_client.cli.output import print_result
 from backupsync_client.cluster import Conflict, Run, SavedCheckpoint
 from backupsync_client.cluster.stored_run import stored_runs
-from backupsync_client.formatting import number, size
+from backupsync_client.formatting import number
 from backupsync_client.local.checkpoint_ownership import check_not_taken_over
 
 _TIME: Final = "%Y-%m-%d %H:%M UTC"
@@ -230,4 +231,4 @@ def _heading(job: str, run: Run) -> str:
     else:
         contents = "no final model"
     state = "removed" if run.removed else f"last written {run.written:{_TIME}}"
-    return f"{owner} (UID {run.uid}): {size(run.size)} with {contents}, {state}"
+    return f"{owner} (UID {run.uid}): {format_size(run.size)} with {contents}, {state}"

@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
+from backupsync.runtime.formatting import format_size
 from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.backend_selection import with_cluster
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.options import JobName, Output, OutputOption, Overwrite, ReaderImage
 from backupsync_client.cli.output import print_message, print_result
 from backupsync_client.cluster import Client, NotFound
-from backupsync_client.formatting import size
 
 Paths = Annotated[
     list[str] | None,
@@ -44,7 +44,8 @@ def files(
         _note_checkpoints_only(client, job)
         listed = client.files(job, paths or (), image=image)
     text = [
-        f"{file.written.astimezone():%Y-%m-%d %H:%M}  {size(file.size):>8}  {file.path}" for file in listed
+        f"{file.written.astimezone():%Y-%m-%d %H:%M}  {format_size(file.size):>8}  {file.path}"
+        for file in listed
     ]
     print_result(CommandResult(text=text, data=listed, note="" if listed else _no_files(job)), output)
 
@@ -76,7 +77,7 @@ def get_files(
     with target.client() as client:
         _note_checkpoints_only(client, job)
         downloaded = client.get_files(job, out, paths or (), image=image, overwrite=overwrite)
-    text = [f"{out / file.path}  ({size(file.size)})" for file in downloaded]
+    text = [f"{out / file.path}  ({format_size(file.size)})" for file in downloaded]
     note = "" if downloaded else _no_files(job)
     if changed := [file.path for file in downloaded if file.changed]:
         note = f"warning: these files changed during the download and may be incomplete: {', '.join(changed)}"

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from backupsync.errors import BackupSyncError
 from backupsync.planner.kube.names import PROGRAM_DIRECTORY
 from backupsync.runtime.file_status import exists, is_dir, is_file
+from backupsync.runtime.formatting import format_size
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob, ProgramSpec
 from backupsync_client.cluster.project_upload import program_configmap
@@ -27,7 +28,6 @@ from backupsync_client.cluster.project_upload.project_scan import (
     project_file,
     work_tree_of,
 )
-from backupsync_client.formatting import size
 
 _LISTED: Final = 8
 _Files = dict[str, ProjectFile]
@@ -225,10 +225,11 @@ class _Selector:
         else:
             return
         by_size = sorted(project.files, key=lambda file: -file.size)
-        largest = ", ".join(f"{file.path} ({size(file.size)})" for file in by_size[:3])
+        largest = ", ".join(f"{file.path} ({format_size(file.size)})" for file in by_size[:3])
         raise BackupSyncError(
-            f"{self._selection.option or self._root}: the project is too large: it has {size(project.size)} "
-            f"in {len(project.files):,} files, but {limit}; largest files: {largest}; {remedies}"
+            f"{self._selection.option or self._root}: the project is too large: it has "
+            f"{format_size(project.size)} in {len(project.files):,} files, but {limit}; "
+            f"largest files: {largest}; {remedies}"
         )
 
     def _project(self, files: _Files, scan: Scan, *notes: str) -> Project:
