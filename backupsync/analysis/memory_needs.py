@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from backupsync.spec import JobSpec
 from backupsync.spec.pods import list_at, value_at
-from backupsync.spec.quantities import parse_quantity
+from backupsync.spec.quantities import is_quantity, parse_quantity
 
 ServerRole = Literal["aggregator", "shard"]
 MEBIBYTE: Final = 1 << 20
@@ -50,7 +50,8 @@ class ContainerMemory(Struct, frozen=True):
 
     def covers(self, mebibytes: int) -> bool:
         """Whether the memory request is at least `mebibytes`. The limit cannot be below the request."""
-        return parse_quantity(self.request) >= mebibytes * MEBIBYTE
+        # A local job ignores its templates, so they may hold anything.
+        return is_quantity(self.request) and parse_quantity(self.request) >= mebibytes * MEBIBYTE
 
     def describe(self) -> str:
         """Return a phrase such as "a request of 256Mi and no limit"."""

@@ -7,7 +7,7 @@ the text tells them apart. `Rejection` offers the results as properties, and no 
 import re
 from typing import Final, Literal, NamedTuple
 
-from backupsync.spec.quantities import parse_quantity
+from backupsync.spec.quantities import is_quantity, parse_quantity
 
 EXCEEDED_QUOTA: Final = "exceeded quota"
 _AMOUNTS: Final = re.compile(r"requested: (?P<requested>\S+), used: (?P<used>\S+), limited: (?P<limited>\S+)")
@@ -85,4 +85,5 @@ def _exceeds_limit(message: str, amount: Literal["requested", "used"]) -> bool:
 
 
 def _by_resource(amounts: str) -> dict[str, str]:
-    return dict(re.findall(r"([^,=]+)=([^,=]+)", amounts))
+    pairs = re.findall(r"([^,=]+)=([^,=]+)", amounts)
+    return {name: amount for name, amount in pairs if is_quantity(amount)}  # the message may have been cut

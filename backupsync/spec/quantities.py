@@ -2,31 +2,30 @@
 
 import re
 from collections.abc import Mapping
-from decimal import Decimal, InvalidOperation
+from decimal import Decimal
 from typing import Any, Final
 
-_SUFFIXES: Final = {
-    **{
-        suffix: Decimal(1024) ** power for power, suffix in enumerate(("Ki", "Mi", "Gi", "Ti", "Pi", "Ei"), 1)
-    },
+_BINARY_SUFFIXES: Final = ("Ki", "Mi", "Gi", "Ti", "Pi", "Ei")
+_FACTORS: Final = {
+    **{suffix: Decimal(1024) ** power for power, suffix in enumerate(_BINARY_SUFFIXES, 1)},
     **{suffix: Decimal(1000) ** power for power, suffix in enumerate("kMGTPE", 1)},
     **{suffix: Decimal(1000) ** -power for power, suffix in enumerate("mun", 1)},
 }
-"""The factor for each suffix of a Kubernetes quantity, such as 1024 for `Ki` (API reference, Quantity)."""
-_QUANTITY: Final = re.compile(rf"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+|{'|'.join(_SUFFIXES)})?")
+# A longer exponent means no real amount, and would take minutes to round.
+_QUANTITY: Final = re.compile(r"([+-]?(?:\d+\.?\d*|\.\d+))(?:([eE][+-]?\d{1,3})|([KMGTPE]i|[kMGTPEmun]))?")
 
 
 def parse_quantity(value: object) -> Decimal:
-    """Parse a Kubernetes quantity such as `1.5Gi` or `2e9`; return 0 if it is invalid."""
-    text = str(value)
-    for suffix, factor in _SUFFIXES.items():
-        if text.endswith(suffix):
-            return _number(text.removesuffix(suffix)) * factor
-    return _number(text)
+    """Parse a quantity such as `1.5Gi` or `2e9`. Raises ValueError."""
+    match = _QUANTITY.fullmatch(str(value).strip())
+    if match is None:
+        raise ValueError(f"{value!r} is not a quantity, such as 2, 500m or 10Gi")
+    number, exponent, suffix = match.groups("")
+    return Decimal(number + exponent) * _FACTORS.get(suffix, 1)
 
 
 def is_quantity(value: object) -> bool:
-    """Whether Kubernetes accepts the value as a quantity."""
+    """Whether `parse_quantity` accepts the value."""
     return _QUANTITY.fullmatch(str(value).strip()) is not None
 
 
@@ -37,11 +36,3 @@ def cpu_limit_of(pod: Mapping[str, Any], container_name: str) -> str:
             limits = (container.get("resources") or {}).get("limits") or {}
             return str(limits.get("cpu") or "")
     return ""
-
-
-def _number(text: str) -> Decimal:
-    try:
-        number = Decimal(text)
-    except InvalidOperation:
-        return Decimal(0)
-    return number if number.is_finite() else Decimal(0)

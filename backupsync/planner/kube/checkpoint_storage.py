@@ -154,7 +154,7 @@ def _writer(job: BackupSyncJob) -> Role:
 def requested_size(claim: Mapping[str, Any]) -> str:
     """Return the storage that a PVC or a PVC template requests, as a quantity such as `10Gi`."""
     resources = (claim.get("spec") or {}).get("resources") or {}
-    return str((resources.get("requests") or {}).get("storage", "0"))
+    return str((resources.get("requests") or {}).get("storage") or "0")
 
 
 def size_of(claim: Mapping[str, Any]) -> str:

@@ -122,10 +122,6 @@ def check_fields(job: BackupSyncJob) -> tuple[list[Problem], list[str]]:
         for field in unknown
         if field.meant
     ]
-    for role in _ROLES:
-        errors += _invalid_quantities(f"spec.{role}.template", template_of(job, role))
-    claim = job.spec.checkpoint.volume_claim_template
-    errors += _invalid_quantities("spec.checkpoint.volumeClaimTemplate", claim)
     return errors, [_unknown_field_warning(field) for field in unknown if not field.meant]
 
 
@@ -206,10 +202,12 @@ def _misnamed(job: BackupSyncJob, role: Role) -> list[str]:
 
 
 def template_problems(job: BackupSyncJob) -> Iterator[Problem]:
-    """Yield structural errors in the parts of the templates that the operator modifies."""
+    """Yield the errors in those parts of the templates that the operator reads or modifies."""
     for role in _ROLES:
         yield from _check_pod_template(f"spec.{role}.template", template_of(job, role))
+        yield from _invalid_quantities(f"spec.{role}.template", template_of(job, role))
     claim = job.spec.checkpoint.volume_claim_template or {}
+    yield from _invalid_quantities("spec.checkpoint.volumeClaimTemplate", claim)
     yield from _check_metadata("spec.checkpoint.volumeClaimTemplate.metadata", claim.get("metadata"))
     yield from _check_mapping("spec.checkpoint.volumeClaimTemplate.spec", claim.get("spec"))
 

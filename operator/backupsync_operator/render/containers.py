@@ -120,10 +120,10 @@ def _elementwise_threads(resources: Mapping[str, Any]) -> int:
 def gpus_of(resources: Mapping[str, Any]) -> int:
     """Return the number of GPUs in a container's resources. A share of a GPU counts as one."""
     limits = resources.get("limits") or {}
-    whole = sum(int(parse_quantity(limits.get(name))) for name in GPU_RESOURCES)
+    whole = sum(int(parse_quantity(limits.get(name) or 0)) for name in GPU_RESOURCES)
     if whole:
         return whole
-    has_share = any(name.startswith(_GPU_SHARES) and parse_quantity(limits[name]) for name in limits)
+    has_share = any(name.startswith(_GPU_SHARES) and parse_quantity(limits[name] or 0) for name in limits)
     return 1 if has_share else 0
 
 

@@ -5,12 +5,22 @@ A field that a template sets, even to an empty value, is kept. Labels, annotatio
 
 import copy
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import AfterValidator, BaseModel, ConfigDict
 from pydantic.alias_generators import to_camel
 
+from backupsync.spec.quantities import parse_quantity
+
 _UNMERGED_FIELDS = ("priority_class_name", "node_selector", "tolerations", "image_pull_secrets")
+
+
+def _checked(amount: str | float) -> str | float:
+    parse_quantity(amount)
+    return amount
+
+
+_Quantity = Annotated[str | int | float, AfterValidator(_checked)]
 
 
 class _CamelCaseModel(BaseModel):
@@ -20,8 +30,8 @@ class _CamelCaseModel(BaseModel):
 class Resources(_CamelCaseModel):
     """A container's default resource requests and limits, by resource name, such as `cpu`."""
 
-    requests: dict[str, str | int | float] = {}
-    limits: dict[str, str | int | float] = {}
+    requests: dict[str, _Quantity] = {}
+    limits: dict[str, _Quantity] = {}
 
 
 class PodDefaults(_CamelCaseModel):

@@ -285,7 +285,7 @@ def _resources(context: JobContext, role: Role) -> dict[str, Any]:
     mebibytes = context.status.default_shards.mebibytes
     if role == "shard" and mebibytes and requests_estimated_memory(context.job):
         requests = resources.get("requests") or {}
-        if parse_quantity(requests.get("memory", 0)) < mebibytes * MEBIBYTE:
+        if parse_quantity(requests.get("memory") or 0) < mebibytes * MEBIBYTE:
             resources["requests"] = {**requests, "memory": f"{mebibytes}Mi"}
     return resources
 

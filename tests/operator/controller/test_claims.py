@@ -284,7 +284,8 @@ def test_an_unbound_claim_is_reported_as_safe_to_delete() -> None:
 def test_quantities_are_compared_as_numbers() -> None:
     assert parse_quantity("1.5Gi") == 1.5 * 2**30
     assert parse_quantity("2e3") == parse_quantity("2k") == parse_quantity(2000)
-    assert parse_quantity("much") == 0
+    with pytest.raises(ValueError, match="much"):
+        parse_quantity("much")
 
 
 OWN_VOLUME = {

@@ -5,6 +5,7 @@ from kubernetes_fakes.pod_rendering import resource
 from message_facts import mentions
 
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of
+from backupsync_operator.render.pod_defaults import PodDefaults
 
 
 def problems(overrides: dict[str, object]) -> list[str]:
@@ -43,6 +44,17 @@ def test_all_problems_are_reported_at_once():
 @pytest.mark.parametrize("spec", [None, [], "x", {}])
 def test_a_malformed_spec_is_reported(spec):
     assert refused({**resource(), "spec": spec})
+
+
+def test_an_invalid_quantity_is_refused_before_a_pod_is_rendered():
+    container = {"name": "worker", "resources": {"limits": {"cpu": "many"}}}
+    (problem,) = problems({"worker": {"template": {"spec": {"containers": [container]}}}})
+    assert mentions(problem, "containers[0].resources.limits.cpu", "many", "500m")
+
+
+def test_the_operators_default_resources_must_be_quantities():
+    with pytest.raises(ValueError, match="'4 GB' is not a quantity"):
+        PodDefaults(resources={"limits": {"memory": "4 GB"}})
 
 
 def test_settings_that_are_invalid_only_on_a_cluster():

@@ -5,7 +5,12 @@ from typing import Any
 import pytest
 from documents import manifest_text
 
-from backupsync.planner.kube.template_validation import check_fields, suggest_field, unknown_fields
+from backupsync.planner.kube.template_validation import (
+    check_fields,
+    suggest_field,
+    template_problems,
+    unknown_fields,
+)
 from backupsync.spec import BackupSyncJob, parse_manifest
 
 MANIFEST = manifest_text("workers: 4")
@@ -48,12 +53,12 @@ def test_each_typo_is_reported_with_its_path_and_a_suggestion():
 @pytest.mark.parametrize(
     ("amount", "valid"),
     [(each, True) for each in (2, 0.5, 1e-07, "0", "500m", "1.5Gi", ".5k", "2e9", "1E", None)]
-    + [(each, False) for each in ("10GB", "10gi", "1K", "10 Gi", "banana", "", True)],
+    + [(each, False) for each in ("10GB", "10gi", "1K", "10 Gi", "banana", "", True, "1e999999999", "NaN")],
 )
 def test_requests_and_limits_must_be_quantities(amount, valid):
     container = {"name": "worker", "resources": {"limits": {"memory": amount}}}
     claim = {"spec": {"resources": {"requests": {"storage": amount}}}}
-    errors, _ = check_fields(with_parts(worker={"spec": {"initContainers": [container]}}, claim=claim))
+    errors = template_problems(with_parts(worker={"spec": {"initContainers": [container]}}, claim=claim))
     fields = [
         "spec.worker.template.spec.initContainers[0].resources.limits.memory",
         "spec.checkpoint.volumeClaimTemplate.spec.resources.requests.storage",
