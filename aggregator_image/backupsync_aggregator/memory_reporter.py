@@ -6,7 +6,7 @@ from typing import Final
 from backupsync.analysis.memory_needs import MEBIBYTE, MemoryNeeds
 from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.protocol.wire.schema import Schema
-from backupsync.runtime.process import memory_limit_bytes
+from backupsync.runtime.cgroup import memory_limit_bytes
 from backupsync.runtime.termination_message import write_termination_message
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.short_forms import auto_shard_count, with_shards

@@ -13,7 +13,6 @@ from typing import Final, NoReturn
 
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.clean_stop import container_exit_code
-from backupsync.runtime.cpu_usage import cgroup_file
 from backupsync.runtime.crash_output import enable_crash_reports
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import prepare_for_torch
@@ -26,8 +25,6 @@ BASE_FILES: Final = 64
 """The descriptors that a backend or an aggregator needs for logs, the trace, checkpoints and HTTP."""
 EXIT_TIMEOUT_SECONDS: Final = 10.0
 """How long `fast_exit` lets `atexit` functions and the flushing of files take, as they may block forever."""
-_NO_MEMORY_LIMIT: Final = 1 << 62
-"""The value above which a memory limit of cgroup v1 means that there is none."""
 _BUFFERED: Final = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
@@ -40,35 +37,6 @@ def allowed_files() -> int:
     """Return the current limit on open files."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft
-
-
-def memory_limit_bytes() -> int | None:
-    """Return the memory limit of this process's cgroup, or None if it has none."""
-    file = cgroup_file("memory", "memory.max") or cgroup_file("memory", "memory.limit_in_bytes")
-    if file is None:
-        return None
-    try:
-        limit = int(file.read_bytes())
-    except (OSError, ValueError):  # cgroup v2 writes "max"
-        return None
-    return limit if limit < _NO_MEMORY_LIMIT else None
-
-
-def free_memory_bytes() -> int | None:
-    """Return how much more memory this process's cgroup may use, or None if it has no limit.
-
-    The page cache counts as free, because the kernel gives it up.
-    """
-    limit = memory_limit_bytes()
-    file = None if limit is None else cgroup_file("memory", "memory.stat")
-    if limit is None or file is None:
-        return None
-    try:
-        counters = dict(line.split() for line in file.read_bytes().splitlines())
-        # cgroup v1 calls the anonymous memory "rss".
-        return max(0, limit - sum(int(counters.get(name, 0)) for name in (b"anon", b"rss", b"shmem")))
-    except (OSError, ValueError):
-        return None
 
 
 def raise_open_file_limit() -> None:

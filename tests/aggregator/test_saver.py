@@ -10,7 +10,6 @@ import torch
 
 from backupsync.checkpoints.background_write import BackgroundWrite, WriteCancelled
 from backupsync.errors import CheckpointError
-from backupsync.runtime import process
 from backupsync_aggregator.checkpoints.saver import SaveHooks, Saver
 from backupsync_aggregator.checkpoints.tensor_files import StreamedTensor, file_digest, write_pieces
 from backupsync_aggregator.shard.state import CheckpointWriter
@@ -97,27 +96,3 @@ def test_a_failed_write_keeps_no_tensor_in_memory(tmp_path):
     assert reference() is None
     with pytest.raises(CheckpointError, match="missing/state"):
         write.result()
-
-
-@pytest.mark.parametrize(
-    ("name", "text", "limit"),
-    [
-        ("memory.max", "1048576\n", 1 << 20),
-        ("memory.max", "max\n", None),
-        ("memory.limit_in_bytes", "1048576\n", 1 << 20),
-        ("memory.limit_in_bytes", "9223372036854771712\n", None),
-        ("other", "", None),
-    ],
-)
-def test_the_memory_limit_is_read_from_either_version_of_cgroups(name, text, limit, tmp_path, monkeypatch):
-    (tmp_path / name).write_text(text)
-    monkeypatch.setattr(process, "cgroup_file", lambda _, wanted: tmp_path / name if wanted == name else None)
-    assert process.memory_limit_bytes() == limit
-
-
-@pytest.mark.parametrize("counters", ["anon 300\nfile 600\nshmem 100\n", "cache 600\nrss 300\nshmem 100\n"])
-def test_the_page_cache_counts_as_free_memory_in_either_version_of_cgroups(counters, tmp_path, monkeypatch):
-    (tmp_path / "memory.max").write_text("1000\n")
-    (tmp_path / "memory.stat").write_text(counters)
-    monkeypatch.setattr(process, "cgroup_file", lambda _, name: tmp_path / name)
-    assert process.free_memory_bytes() == 600

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from backupsync.runtime import cpu_usage, logs
+from backupsync.runtime import cgroup, cpu_usage, logs
 from backupsync_worker.telemetry import step_timing
 from backupsync_worker.telemetry.step_timing import RunQueue, Stopwatch, Usage
 
@@ -149,39 +149,6 @@ def test_cpu_time_is_of_this_gradient_alone(monkeypatch):
     assert (taken.cpu, taken.run_queue, taken.throttled) == (2.0, 0.5, 0.0)
 
 
-@pytest.mark.parametrize(
-    ("text", "seconds"),
-    [
-        ("usage_usec 5\nthrottled_usec 2500000\n", 2.5),
-        ("nr_periods 1\nthrottled_time 1500000000\n", 1.5),
-        ("usage_usec 5\n", 0.0),
-        ("garbage\n", 0.0),
-    ],
-)
-def test_throttling_is_read_from_both_cgroup_versions(tmp_path, monkeypatch, text, seconds):
-    stat = tmp_path / "cpu.stat"
-    stat.write_text(text)
-    monkeypatch.setattr(cpu_usage, "_cpu_stat", lambda: stat)
-    assert cpu_usage.throttled_seconds() == seconds
-
-
-@pytest.mark.parametrize(
-    ("files", "cpus"),
-    [
-        ({"cpu.max": "50000 100000\n"}, 0.5),
-        ({"cpu.max": "max 100000\n"}, float("inf")),
-        ({"cpu.cfs_quota_us": "200000\n", "cpu.cfs_period_us": "100000\n"}, 2.0),
-        ({"cpu.cfs_quota_us": "-1\n", "cpu.cfs_period_us": "100000\n"}, float("inf")),
-        ({}, float("inf")),
-    ],
-)
-def test_the_cpu_limit_is_read_from_both_cgroup_versions(tmp_path, monkeypatch, files, cpus):
-    for name, text in files.items():
-        (tmp_path / name).write_text(text)
-    monkeypatch.setattr(cpu_usage, "_cpu_stat", lambda: tmp_path / "cpu.stat")
-    assert cpu_usage.cpu_limit() == cpus
-
-
 def test_threads_that_have_ended_hide_no_other(tmp_path, monkeypatch):
     def begin(thread, seconds):
         (tmp_path / thread).mkdir()
@@ -215,6 +182,6 @@ def test_the_cpu_counters_keep_the_waits_of_threads_that_have_ended(tmp_path):
 
 
 def test_missing_kernel_counters_read_as_zero(monkeypatch):
-    monkeypatch.setattr(cpu_usage, "_cpu_stat", lambda: None)
-    assert cpu_usage.throttled_seconds() == 0.0
+    monkeypatch.setattr(cgroup, "_cpu_stat", lambda: None)
+    assert cgroup.throttled_seconds() == 0.0
     assert RunQueue().seconds() >= 0.0

@@ -30,7 +30,8 @@ from backupsync.protocol.wire.messages import RefusalCode
 from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.reasons import Remark
 from backupsync.report.trace_history import History
-from backupsync.runtime.cpu_usage import CpuCounters, cpu_limit
+from backupsync.runtime.cgroup import cpu_limit
+from backupsync.runtime.cpu_usage import CpuCounters
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, trim_memory
 from backupsync.runtime.signals import StopSignal, Waker

@@ -23,9 +23,10 @@ from backupsync.protocol.wire.messages import PROTOCOL, RefusalCode
 from backupsync.protocol.zmq_client import Address, ConnectionLost
 from backupsync.protocol.zmq_client import Link as ClientLink
 from backupsync.runtime import logs
+from backupsync.runtime.cgroup import memory_limit_bytes
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import trim_memory
-from backupsync.runtime.process import memory_limit_bytes, raise_open_file_limit
+from backupsync.runtime.process import raise_open_file_limit
 from backupsync.runtime.signals import StopSignal, Waker
 from backupsync_aggregator.main import exit_with, run_with_exit_code
 from backupsync_aggregator.network.shard_links import last_copy_seconds

@@ -16,10 +16,10 @@ from msgspec import structs
 from backupsync.planner.lifecycle.state.descriptions import MESSAGE_LIMIT
 from backupsync.planner.lifecycle.types import Replica, ReplicaId
 from backupsync.protocol.launch_config import Launch
+from backupsync.runtime.cgroup import oom_kills
 from backupsync.runtime.crash_output import FATAL_PREFIX, strip_native_details, summarize_crash
 from backupsync.runtime.exit_codes import NO_DEBUGGER, ExitKind, kind_of
 from backupsync.runtime.logs import as_text, printable, without_routine_lines
-from backupsync.runtime.oom_counter import oom_kills
 from backupsync.runtime.termination_message import MAX_BYTES
 from backupsync_client.local.child_process import run_role
 from backupsync_client.local.files import tail

@@ -9,7 +9,6 @@ from documents import manifest_text
 from backupsync.errors import BackupSyncError
 from backupsync.planner.lifecycle.types import AggregatorIntent, JobStatus
 from backupsync.runtime.atomic_files import write_atomically
-from backupsync.runtime.oom_counter import oom_kills
 from backupsync.spec import parse_manifest
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.files import tail
@@ -166,19 +165,3 @@ def test_unrelated_files_are_never_deleted(tmp_path):
         checkpoint_ownership.check(tmp_path, "digits", replace=True)
     assert not checkpoint_ownership.delete(tmp_path, "digits")
     assert (tmp_path / "thesis.tex").exists()
-
-
-@pytest.mark.parametrize(
-    ("membership", "file", "text"),
-    [
-        ("0::/job", "job/memory.events", "low 0\noom 1\noom_kill 3\n"),
-        ("4:memory:/job\n0::/", "memory/job/memory.oom_control", "under_oom 0\noom_kill 3\n"),
-    ],
-)
-def test_the_oom_kill_count_is_read_from_either_cgroup_version(tmp_path, membership, file, text):
-    (tmp_path / "self").write_text(membership)
-    path = tmp_path / "cgroup" / file
-    path.parent.mkdir(parents=True)
-    path.write_text(text)
-    assert oom_kills(tmp_path / "cgroup", tmp_path / "self") == 3
-    assert oom_kills(tmp_path / "empty", tmp_path / "self") is None

@@ -31,7 +31,7 @@ from backupsync.protocol.wire.messages import (
 from backupsync.protocol.wire.schema import ITEM_BYTES, Schema, chunks, elements
 from backupsync.protocol.wire.shard_messages import SHARD_TO_WORKER, ShardToWorker
 from backupsync.protocol.zmq_client import Address, ConnectionLost, Link
-from backupsync.runtime.cpu_usage import cpu_limit
+from backupsync.runtime.cgroup import cpu_limit
 from backupsync.spec import JobSpec
 
 _FIRST_PAUSE_SECONDS = 0.05

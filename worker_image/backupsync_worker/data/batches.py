@@ -26,7 +26,7 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.protocol.batch_ranges import BatchRange, ExampleRanges, LengthGrouping, OrderKind, batch_index
 from backupsync.protocol.wire.messages import DataShard, DataShardBatch, Ending, Mobility, StreamStart
-from backupsync.runtime.process import free_memory_bytes
+from backupsync.runtime.cgroup import free_memory_bytes
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collate import Collate, Collated, Collator, is_default_extended
 from backupsync_worker.data.length_groups import Lengths

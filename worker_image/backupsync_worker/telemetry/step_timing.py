@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from backupsync.protocol.wire.messages import Timing
-from backupsync.runtime.cpu_usage import READ_BYTES, throttled_seconds
+from backupsync.runtime.cgroup import READ_BYTES, throttled_seconds
 
 Part = Literal["data", "push"]
 

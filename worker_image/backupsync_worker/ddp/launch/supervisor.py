@@ -25,8 +25,8 @@ from backupsync.protocol.launch_config import RENDEZVOUS_PORTS, WorkerLaunch
 from backupsync.protocol.silence import SilenceTimer
 from backupsync.protocol.wire import ddp_messages as wire
 from backupsync.runtime import logs, termination_message
+from backupsync.runtime.cgroup import oom_kills
 from backupsync.runtime.exit_codes import Exit
-from backupsync.runtime.oom_counter import oom_kills
 from backupsync.runtime.process import adopt_orphans
 from backupsync.runtime.working_directory import NEW_ATTEMPT
 from backupsync.spec import JobSpec
