@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 from pydantic import BaseModel
 from pydantic.alias_generators import to_snake
 
-from backupsync.spec.storage import DEFAULT_EVERY_ITERATIONS, CheckpointSpec
+from backupsync.spec.storage import DEFAULT_EVERY_ITERATIONS
 from backupsync.spec.validation import BrokenRules
 
 Spec = BaseModel | Mapping[str, Any]
@@ -124,8 +124,6 @@ class Rule(NamedTuple):
 # 1. The features
 
 DDP: Final = Feature("program.ddp", On.IF_TRUE)
-ENTRYPOINT: Final = Feature("program.entrypoint", On.IF_SET)
-ARGS: Final = Feature("program.args", On.UNLESS_EQUAL, {})
 CONFIG_MAP: Final = Feature("program.configMap", On.IF_SET)
 ARCHIVE: Final = Feature("program.archive", On.IF_SET)
 RESUMES: Final = Feature("program.resumes", On.IF_TRUE)
@@ -161,15 +159,6 @@ SEVERAL_PROCESSES: Final = Feature("worker.processes", On.UNLESS_EQUAL, 1)
 HANG_TIMEOUT: Final = Feature("runPolicy.hangTimeoutSeconds", On.IF_SET)
 STORAGE: Final = Feature("checkpoint.storage", On.IF_SET)
 CLAIM_TEMPLATE: Final = Feature("checkpoint.volumeClaimTemplate", On.IF_SET)
-KEEP_EVERY_SECONDS: Final = Feature("checkpoint.keepEverySeconds", On.IF_SET)
-RESUME_ITERATION: Final = Feature("checkpoint.resumeIteration", On.IF_SET)
-CHECKPOINT_SETTINGS: Final = (
-    Feature("checkpoint.from", On.IF_SET),
-    Feature("checkpoint.best", On.IF_SET),
-    Feature("checkpoint.everyIterations", On.UNLESS_EQUAL, DEFAULT_EVERY_ITERATIONS),
-    Feature("checkpoint.everySeconds", On.IF_SET),
-    Feature("checkpoint.keep", On.UNLESS_EQUAL, CheckpointSpec().keep),
-)
 
 WITHOUT_MEAN_GRADIENT: Final = (DDP, ASYNC, LOCAL_STEPS)
 """The features with which the aggregator does not step with each iteration's mean gradient."""

@@ -161,11 +161,6 @@ class JobSpec(SpecModel):
         return bool(self.program.shuffles) or self.aggregation.skip_policy is SkipPolicy.ITERATION_TIME
 
     @property
-    def averages_gradients(self) -> bool:
-        """Whether the optimizer that the manifest declares steps with the mean gradient of each iteration."""
-        return not any(features.is_on(self, feature) for feature in features.WITHOUT_MEAN_GRADIENT)
-
-    @property
     def program_config_map(self) -> str | None:
         """The name of the ConfigMap from which new pods read the program, however the job mounts it."""
         archive = self.program.archive

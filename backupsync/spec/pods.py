@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, Final, Literal
 
-from pydantic import field_validator, model_validator
+from pydantic import field_validator
 
 from backupsync.spec.validation import SpecModel, number_or_auto
 
@@ -42,12 +42,6 @@ class WorkerSpec(RoleSpec):
     def process_count(self) -> int:
         """The number of processes in each worker, with Auto resolved from its number of GPUs."""
         return resolve_process_count(self.processes, self.template)
-
-    @model_validator(mode="before")
-    @classmethod
-    def _accept_role_spec(cls, given: Any) -> Any:
-        """Accept a plain `RoleSpec` from programs that build a job in Python."""
-        return given.model_dump(exclude_unset=True) if type(given) is RoleSpec else given
 
     @field_validator("processes", mode="before")
     @classmethod

@@ -9,7 +9,6 @@ from backupsync.planner.kube.template_validation import gpu_warnings
 from backupsync.planner.lifecycle.types import ReplicaId
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.spec.job import JobSpec
-from backupsync.spec.pods import RoleSpec
 from backupsync_client.local.launch_config import Gpus
 
 
@@ -52,11 +51,6 @@ def test_what_cannot_work_is_refused(processes, fields, message):
     spec["training"] |= fields
     with pytest.raises(ValidationError, match=message):
         JobSpec.model_validate(spec)
-
-
-def test_the_worker_may_be_given_as_any_role():
-    spec = JobSpec(**resource()["spec"], worker=RoleSpec(template={"spec": {}}))
-    assert (spec.worker.template, spec.worker.process_count) == ({"spec": {}}, 1)
 
 
 def test_local_workers_find_different_gpus_first():
