@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from backupsync.spec.manifest import Problem
+from backupsync.spec.validation import Problem
 
 # YAML 1.1 reads 1e-4 (without a dot) as a string.
 _NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?")

@@ -13,7 +13,6 @@ MAX_WORKERS: Final = 1000
 """Upper limit of N + b: every rank has an entry in the job's status, which is one Kubernetes object."""
 MAX_SHARDS: Final = 128
 DEFAULT_OUTER_OPTIMIZER: Final = {"name": "SGD", "lr": 1.0, "momentum": 0.5, "nesterov": True}
-"""The default of `outerOptimizer`."""
 _ShardCount = Annotated[int, Field(ge=1, le=MAX_SHARDS)]
 
 
@@ -21,11 +20,8 @@ class Mode(StrEnum):
     """Which gradients go into an update (Chen et al., algorithms 1-4)."""
 
     BACKUP_SYNC = "BackupSync"
-    """Average the first N of the N + b gradients of an iteration."""
     SYNC = "Sync"
-    """Average all N gradients of an iteration (b = 0)."""
     ASYNC = "Async"
-    """Apply each gradient as it arrives, unless it is older than `maxStaleness`."""
 
 
 class BelowQuorum(StrEnum):

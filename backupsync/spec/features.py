@@ -30,7 +30,7 @@ Spec = BaseModel | Mapping[str, Any]
 Changes = Mapping[str, Any]
 """New values by their path below `spec`, such as `{"aggregation.shards": 4}`. None removes a field."""
 _Reader = Callable[[str], Any]
-"""A function that returns the value of the manifest field at a path below `spec`, or None if it is unset."""
+"""Returns the value at a path below `spec`, or None if it is unset."""
 
 PLACEHOLDER: Final = re.compile(r"\{([\w.]+)\}")
 """Matches `{aggregation.shards}` in a rule's message, which stands for the value of that field."""
@@ -52,7 +52,7 @@ class Feature(NamedTuple):
     """An optional feature of a job, given by a manifest field and the values that turn it on."""
 
     path: str
-    """The dotted path below `spec` of the manifest field that turns the feature on."""
+    """The field's dotted path below `spec`."""
     on: On
     operand: Any = None
     """The value with which the manifest field is compared if `on` is IF_EQUAL or UNLESS_EQUAL."""

@@ -7,26 +7,14 @@ The file may contain other Kubernetes objects, such as the program's ConfigMap, 
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from backupsync.spec.job import BackupSyncJob, NewJob
+from backupsync.spec.job import KIND, BackupSyncJob, NewJob
 from backupsync.spec.overrides import Overrides
 from backupsync.spec.retired import retired_field
 from backupsync.spec.validation import DocumentError, Problem, check, read_text
 from backupsync.spec.yaml_limits import YamlProblem
 from backupsync.spec.yaml_loader import kubectl_warnings, load_documents
 
-__all__ = [
-    "ManifestError",
-    "ManifestFile",
-    "Problem",
-    "check_manifest",
-    "load_manifest",
-    "manifest_warnings",
-    "parse_manifest",
-    "parse_manifest_file",
-]
-
 NO_OVERRIDES: Final = Overrides()
-_KIND: Final = "BackupSyncJob"
 
 
 class ManifestError(DocumentError):
@@ -34,18 +22,7 @@ class ManifestError(DocumentError):
 
 
 def load_manifest(path: Path, changes: Overrides = NO_OVERRIDES) -> BackupSyncJob:
-    """Load and validate a manifest file.
-
-    Args:
-        path: The YAML file.
-        changes: Overrides to apply before validation, as from `--set` and `--name`.
-
-    Returns:
-        The job, with defaults filled in.
-
-    Raises:
-        ManifestError: The file is unreadable or invalid.
-    """
+    """Load and validate a manifest file. Raises ManifestError."""
     return parse_manifest_file(read_text(path, ManifestError), str(path), changes).job
 
 
@@ -60,41 +37,18 @@ class ManifestFile(NamedTuple):
 
 def manifest_warnings(path: Path) -> list[str]:
     """Warn of YAML values that `kubectl` and BackupSync read differently. Raises ManifestError."""
-    return kubectl_warnings(read_text(path, ManifestError))
+    return list(kubectl_warnings(read_text(path, ManifestError)))
 
 
 def parse_manifest(text: str, source: str = "manifest") -> BackupSyncJob:
-    """Parse and validate a manifest.
-
-    Args:
-        text: The YAML text.
-        source: The name of the text in error messages.
-
-    Returns:
-        The job, with defaults filled in.
-
-    Raises:
-        ManifestError: The manifest is invalid.
-    """
+    """Parse and validate a manifest, which errors call `source`. Raises ManifestError."""
     return parse_manifest_file(text, source).job
 
 
 def parse_manifest_file(
     text: str, source: str = "manifest", changes: Overrides = NO_OVERRIDES
 ) -> ManifestFile:
-    """Parse and validate a manifest that may contain other Kubernetes objects.
-
-    Args:
-        text: The YAML text, with one or more documents.
-        source: The name of the text in error messages.
-        changes: Overrides to apply before validation, as from `--set` and `--name`.
-
-    Returns:
-        The job and the other objects.
-
-    Raises:
-        ManifestError: The text has not exactly one valid job, or a document is not a Kubernetes object.
-    """
+    """Like `parse_manifest`, but apply `changes` first, and also return the other Kubernetes objects."""
     try:
         documents = load_documents(text, source)
     except YamlProblem as cause:
@@ -119,14 +73,14 @@ def _only_job(documents: list[Any], source: str) -> Any:
     ]
     if invalid:
         raise ManifestError(source, invalid)
-    jobs = [document for document in documents if document["kind"] == _KIND]
+    jobs = [document for document in documents if document["kind"] == KIND]
     if len(jobs) == 1:
         return jobs[0]
     if jobs:
-        remedy = f"{len(jobs)} are of kind {_KIND}; put each job in its own file"
+        remedy = f"{len(jobs)} are of kind {KIND}; put each job in its own file"
     else:
         kinds = ", ".join(str(document["kind"]) for document in documents)
-        remedy = f"none of them ({kinds}) is of kind {_KIND}"
+        remedy = f"none of them ({kinds}) is of kind {KIND}"
     raise ManifestError(source, [Problem("documents", "", remedy)])
 
 

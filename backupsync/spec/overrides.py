@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple, Self
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.formatting import shorten
 from backupsync.spec.aggregation import DEFAULT_OUTER_OPTIMIZER
+from backupsync.spec.pods import value_at
 from backupsync.spec.yaml_limits import YamlProblem
 from backupsync.spec.yaml_loader import load_yaml
 
@@ -129,10 +130,7 @@ class Overrides(NamedTuple):
     def _outer_defaults(self, document: dict[str, Any]) -> list[Override]:
         """Write out the default `outerOptimizer` if `--set` changes a field, so that the others stay."""
         given = {setting.path[3:]: setting.value for setting in self.settings if setting.path[:3] == _OUTER}
-        outer_optimizer: Any = document
-        for key in _OUTER:
-            outer_optimizer = outer_optimizer.get(key) if isinstance(outer_optimizer, dict) else None
-        if outer_optimizer is not None or not given or given.get(("name",), "SGD") != "SGD":
+        if value_at(document, *_OUTER) is not None or not given or given.get(("name",), "SGD") != "SGD":
             return []
         kept = dict(DEFAULT_OUTER_OPTIMIZER)
         if ("momentum",) in given and not given[("momentum",)]:
@@ -150,12 +148,11 @@ class Overrides(NamedTuple):
     def _rename(document: dict[str, Any], name: str) -> None:
         """Rename the job, and append the name to its checkpoint path if it has one."""
         metadata = document.setdefault("metadata", {})
-        spec = document.get("spec")
         if not isinstance(metadata, dict) or metadata.get("name") == name:
             return
         metadata["name"] = name
-        checkpoint = spec.get("checkpoint") if isinstance(spec, dict) else None
-        if isinstance(checkpoint, dict) and isinstance(checkpoint.get("path"), str):
+        checkpoint = value_at(document, "spec", "checkpoint")
+        if isinstance(value_at(checkpoint, "path"), str):
             path = checkpoint["path"].rstrip("/")
             bucket = "://" in path and path.count("/") == 2
             checkpoint["path"] = f"{path}{'/' if bucket else '-'}{name}"

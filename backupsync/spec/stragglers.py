@@ -19,20 +19,15 @@ class StragglerMode(StrEnum):
     """What the job does about stragglers."""
 
     OBSERVE = "Observe"
-    """Report stragglers."""
     DRY_RUN = "DryRun"
-    """Report stragglers, and the restart or replacement that Enforce would apply."""
     ENFORCE = "Enforce"
-    """Restart or replace stragglers."""
 
 
 class StragglerRule(StrEnum):
     """How the job decides that a slow worker should be replaced."""
 
     BREAK_EVEN = "BreakEven"
-    """Replace a worker once it has cost the job twice as much time as a replacement costs."""
     THRESHOLD = "Threshold"
-    """Replace a worker once it has exceeded the thresholds in `slow` for several metrics windows."""
 
 
 class WindowSpec(SpecModel):

@@ -19,13 +19,9 @@ class Scaling(StrEnum):
     """How the learning rate scales with k, the number of accepted gradients in an update."""
 
     NONE = "None"
-    LINEAR = "Linear"
-    """lr × k / referenceWorkers for an update of k gradients (0.045·N in Chen et al.)."""
+    LINEAR = "Linear"  # 0.045·N in Chen et al.
     SQRT = "Sqrt"
-    """lr × sqrt(k / referenceWorkers) for an update of k gradients."""
     ADAPTIVE = "Adaptive"
-    """lr × how many times more progress an update makes with k gradients than with referenceWorkers, as
-    estimated from gradient noise (AdaScale)."""
 
 
 class ParameterGroup(SpecModel):

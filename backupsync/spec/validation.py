@@ -5,6 +5,7 @@ Validation is as strict as the API server's: `workers: "4"` and `suspend: 1` are
 
 import difflib
 import json
+import math
 from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
@@ -23,14 +24,13 @@ from backupsync.spec.yaml_loader import decode_yaml, load_yaml
 
 Location = tuple[int | str, ...]
 M = TypeVar("M", bound=BaseModel)
-_KINDS: Final = {
+_PLAIN_TYPE_NAMES: Final = {
     "a valid array": "a list",
     "a valid boolean": "true or false",
     "a valid integer": "a whole number",
     "a valid number": "a number",
     "a valid string": "a string",
 }
-"""Maps the type descriptions in pydantic's error messages to the plainer words that users see."""
 LISTED_PROBLEMS: Final = 10
 """How many of a document's problems a message lists, so that it fits on a screen."""
 _SHOWN_LENGTH: Final = 60
@@ -70,11 +70,10 @@ class SpecModel(BaseModel):
 
 
 @cache
-def _integer_fields(model: type[BaseModel]) -> frozenset[str]:
-    fields = [
-        (name, field) for name, field in model.model_fields.items() if int in _union_members(field.annotation)
-    ]
-    return frozenset(key for name, field in fields for key in (name, field.alias or name))
+def _integer_fields(model: type[BaseModel]) -> set[str]:
+    fields = model.model_fields
+    names = {name for name in fields if int in _union_members(fields[name].annotation)}
+    return names | {fields[name].alias or name for name in names}
 
 
 def _union_members(annotation: Any) -> tuple[Any, ...]:
@@ -217,17 +216,20 @@ def check(document: Any, source: str, model: type[M], error: type[DocumentError]
     if problems:
         raise error(source, problems)
     try:
-        # Reject snake_case field names, as the API server would.
-        return model.model_validate_json(json.dumps(document), strict=True, by_alias=True, by_name=False)
+        return _validate(document, model)
     except ValidationError as cause:
-        field_problems = [_problem(detail, model) for detail in cause.errors()]
+        problems = [_problem(detail, model) for detail in cause.errors()]
         rule_problems = (Problem(_path(at), "", message) for at, message in broken_rules(model, document))
-        refusal = error(
-            source, [*field_problems, *(rule for rule in rule_problems if rule not in field_problems)]
-        )
+        problems += [rule for rule in rule_problems if rule not in problems]
+        refusal = error(source, problems)
         places = {_walk(detail["loc"], model).path for detail in cause.errors()}
         refusal.rest = _without(document, places, model)
         raise refusal from cause
+
+
+def _validate(document: dict[str, Any], model: type[M]) -> M:
+    # Reject snake_case field names, as the API server would.
+    return model.model_validate_json(json.dumps(document), strict=True, by_alias=True, by_name=False)
 
 
 def _without(document: dict[str, Any], places: set[Location], model: type[M]) -> M | None:
@@ -243,7 +245,7 @@ def _without(document: dict[str, Any], places: set[Location], model: type[M]) ->
         except (LookupError, TypeError):
             continue  # the field is missing, or its parent was already removed
     try:
-        return model.model_validate_json(json.dumps(rest), strict=True, by_alias=True, by_name=False)
+        return _validate(rest, model)
     except ValidationError:
         return None
 
@@ -264,7 +266,7 @@ def _non_json(value: Any, at: Location) -> Iterator[Problem]:
     elif isinstance(value, list):
         for index, item in enumerate(value):
             yield from _non_json(item, (*at, index))
-    elif isinstance(value, float) and not -float("inf") < value < float("inf"):
+    elif isinstance(value, float) and not math.isfinite(value):
         yield Problem(_path(at), repr(value), "must be a finite number")
     elif value is not None and not isinstance(value, str | int | float):
         kind = type(value).__name__
@@ -274,33 +276,27 @@ def _non_json(value: Any, at: Location) -> Iterator[Problem]:
 def _problem(detail: ErrorDetails, model: type[BaseModel]) -> Problem:
     location, owner, field = _walk(detail["loc"], model)
     path = _path(location)
+    given = detail["input"]
     described = (field.description or "").split("\n", 1)[0] if field else ""
     match detail["type"]:
-        case "extra_forbidden":
-            name = str(location[-1])
-            return Problem(
-                path, _shorten(detail["input"]), _unknown_field(name, owner, model) + _character_hint(name)
-            )
         case "union_tag_invalid" | "union_tag_not_found":
             return _wrong_tag(path, detail)
         case "missing":
             return Problem(path, "", f"is required: {described}" if described else "is required")
+        case "extra_forbidden":
+            name = str(location[-1])
+            remedy = _unknown_field(name, owner, model) + _character_hint(name)
         case "string_pattern_mismatch":
-            remedy = f"has the wrong format. {described}{_character_hint(detail['input'])}"
-            return Problem(path, _shorten(detail["input"]), remedy)
+            remedy = f"has the wrong format. {described}{_character_hint(given)}"
         case "model_type" | "model_attributes_type" | "dict_type":
-            return Problem(path, _shorten(detail["input"]), "must be a mapping")
-        case "float_type" | "int_type" | "bool_type" if isinstance(detail["input"], str):
-            return Problem(
-                path, _shorten(detail["input"]), remedy_of(detail["msg"]) + _number_hint(detail["input"])
-            )
-        case "string_type" if isinstance(detail["input"], bool):
+            remedy = "must be a mapping"
+        case "float_type" | "int_type" | "bool_type" if isinstance(given, str):
+            remedy = remedy_of(detail["msg"]) + _number_hint(given)
+        case "string_type" if isinstance(given, bool):
             remedy = "must be a string: quote it, because YAML reads yes, no, on and off as booleans"
-            return Problem(path, _shorten(detail["input"]), remedy)
         case _:
-            return Problem(
-                path, _shorten(detail["input"]), remedy_of(detail["msg"]) + _character_hint(detail["input"])
-            )
+            remedy = remedy_of(detail["msg"]) + _character_hint(given)
+    return Problem(path, _shorten(given), remedy)
 
 
 def _wrong_tag(path: str, detail: ErrorDetails) -> Problem:
@@ -316,7 +312,7 @@ def _wrong_tag(path: str, detail: ErrorDetails) -> Problem:
 def remedy_of(message: str) -> str:
     """Reword a pydantic error message for users, as in "must be a whole number"."""
     message = message.removeprefix("Value error, ").replace("Input should be", "must be")
-    for pydantic_name, plain_name in _KINDS.items():
+    for pydantic_name, plain_name in _PLAIN_TYPE_NAMES.items():
         message = message.replace(pydantic_name, plain_name)
     return message.replace("String should have", "must have").replace("List should have", "must have")
 
@@ -383,10 +379,8 @@ def _walk(location: Location, model: type[BaseModel]) -> _ErrorLocation:
     candidates: list[type[BaseModel]] = [model]  # the possible models of the current value
     owner = model
     for part in location:
-        tagged = (
-            [candidate for candidate in candidates if part in _tags(candidate)] if len(candidates) > 1 else []
-        )
-        if tagged:
+        tagged = [candidate for candidate in candidates if part in _tags(candidate)]
+        if tagged and len(candidates) > 1:
             candidates = tagged
             continue
         path.append(part)
@@ -403,9 +397,9 @@ def _tags(model: type[BaseModel]) -> tuple[object, ...]:
 
 
 def _models_in(annotation: Any) -> list[type[BaseModel]]:
-    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        return [annotation]
-    return [m for part in getattr(annotation, "__args__", ()) for m in _models_in(part)]
+    return [
+        part for part in _union_members(annotation) if isinstance(part, type) and issubclass(part, BaseModel)
+    ]
 
 
 def _path(location: Location) -> str:

@@ -12,8 +12,7 @@ from backupsync.runtime.formatting import describe_character
 from backupsync.spec.yaml_limits import DATA_REMEDY, MAX_BYTES, TOO_DEEP, SizeCheck, YamlProblem
 
 _KUBECTL_TYPES: Final = ((r"[yY]", "true"), (r"[nN]", "false"), (r"0[\d_]*[89][\d_]*|0o[0-7]+", "a number"))
-"""Patterns of unquoted YAML values that are strings here but not for `kubectl`, each with what `kubectl`
-reads instead."""
+"""Unquoted values that are strings here, each with what `kubectl` reads instead."""
 _UNUSUAL_SPACE: Final = r"(?:[^\S\x00-\x7f]|[\u200b\ufeff])"
 _OPENING_QUOTE: Final = r"^[\u2018\u201c\u201e](?=.*[\u2019\u201c\u201d]$)"
 _MEANT_AS_SYNTAX: Final = re.compile(rf"(?<![^:-]){_UNUSUAL_SPACE}|{_UNUSUAL_SPACE}(?=#|$)|{_OPENING_QUOTE}")
@@ -22,37 +21,31 @@ _INT: Final = "tag:yaml.org,2002:int"
 _FLOAT: Final = "tag:yaml.org,2002:float"
 
 
-def ambiguous_texts(root: yaml.Node) -> Iterator[str]:
-    """Yield a warning for each value that is a string here, but not for `kubectl apply`."""
+def _construct(loader: yaml.SafeLoader, root: yaml.Node) -> Any:
     for node in _nodes(root):
-        if isinstance(node, yaml.ScalarNode) and node.style is None:
-            for pattern, meaning in _KUBECTL_TYPES:
-                if re.fullmatch(pattern, node.value):
-                    yield f"{_line(node)}: `kubectl` reads {node.value} as {meaning}; quote it"
+        if isinstance(node, yaml.MappingNode):
+            _refuse_duplicate_keys(node)
+        elif _is_unquoted(node) and (found := _MEANT_AS_SYNTAX.search(node.value)):
+            raise YamlProblem(
+                f"{_line(node)} has {describe_character(found[0])}: retype it, or quote {node.value!r} if "
+                "the character belongs to the value"
+            )
+    return loader.construct_document(root)
 
 
-def _find_mistake(node: yaml.Node) -> str:
-    if isinstance(node, yaml.MappingNode):
-        return _duplicate(node)
-    is_unquoted = isinstance(node, yaml.ScalarNode) and node.style is None
-    if is_unquoted and (found := _MEANT_AS_SYNTAX.search(node.value)):
-        return (
-            f"{_line(node)} has {describe_character(found[0])}: retype it, or quote {node.value!r} if the "
-            "character belongs to the value"
-        )
-    return ""
-
-
-def _duplicate(node: yaml.MappingNode) -> str:
+def _refuse_duplicate_keys(node: yaml.MappingNode) -> None:
     lines: dict[str, int] = {}
     for key, _ in node.value:
         if not isinstance(key, yaml.ScalarNode) or key.tag == "tag:yaml.org,2002:merge":
             continue
         line = key.start_mark.line + 1
         if key.value in lines:
-            return f"has the key {key.value!r} twice, in lines {lines[key.value]} and {line}"
+            raise YamlProblem(f"has the key {key.value!r} twice, in lines {lines[key.value]} and {line}")
         lines[key.value] = line
-    return ""
+
+
+def _is_unquoted(node: yaml.Node) -> bool:
+    return isinstance(node, yaml.ScalarNode) and node.style is None
 
 
 def _line(node: yaml.Node) -> str:
@@ -104,31 +97,27 @@ def load_yaml(text: str, source: str) -> Any:
     """Return the single document in `text` as plain data, or None if it is empty. Raises YamlProblem."""
     with _reading(text, source) as loader:
         node = loader.get_single_node()
-        if node is None:
-            return None
-        _refuse_mistakes(node)
-        return loader.construct_document(node)
+        return None if node is None else _construct(loader, node)
 
 
 def load_documents(text: str, source: str) -> list[Any]:
-    """Return all non-empty YAML documents in `text`. Raises YamlProblem.
-
-    The limits on length and on the number of nodes apply to their total. `source` is the name, such as a
-    file's path, by which syntax errors refer to the text.
-    """
+    """Return all non-empty documents in `text`, whose total must be within the limits. Raises YamlProblem."""
     documents: list[Any] = []
     with _reading(text, source) as loader:
         while loader.check_node():
             node = loader.get_node()
             assert node is not None, "the YAML node has no content, although the parser announced one"
-            _refuse_mistakes(node)
-            documents.append(loader.construct_document(node))
+            documents.append(_construct(loader, node))
     return [document for document in documents if document is not None]
 
 
-def kubectl_warnings(text: str) -> list[str]:
-    """Return warnings about values in valid YAML that `kubectl` would read differently."""
-    return [remark for node in yaml.compose_all(text, _Loader) for remark in ambiguous_texts(node)]
+def kubectl_warnings(text: str) -> Iterator[str]:
+    """Yield a warning for each value in valid YAML that is a string here, but not for `kubectl apply`."""
+    for root in yaml.compose_all(text, _Loader):
+        for node in filter(_is_unquoted, _nodes(root)):
+            for pattern, meaning in _KUBECTL_TYPES:
+                if re.fullmatch(pattern, node.value):
+                    yield f"{_line(node)}: `kubectl` reads {node.value} as {meaning}; quote it"
 
 
 @contextmanager
@@ -162,12 +151,6 @@ def _hint(error: yaml.YAMLError, text: str) -> str:
         if found := re.search(_UNUSUAL_SPACE, line.partition("#")[0]):
             return f"\nline {number} has {describe_character(found[0])}: replace it with a plain space"
     return ""
-
-
-def _refuse_mistakes(root: yaml.Node) -> None:
-    for node in _nodes(root):
-        if mistake := _find_mistake(node):
-            raise YamlProblem(mistake)
 
 
 def _nodes(root: yaml.Node) -> Iterator[yaml.Node]:
