@@ -80,13 +80,6 @@ def _record(line: str) -> dict[str, object] | None:
     return record if isinstance(record, dict) and "message" in record else None
 
 
-class _TextFormatter(logging.Formatter):
-    """Formats lines like `07:15:02.113 INFO worker 3 (attempt 1) of digits: message`."""
-
-    def __init__(self, who: str) -> None:
-        super().__init__(f"%(asctime)s.%(msecs)03d %(levelname)s {who}: %(message)s", "%H:%M:%S")
-
-
 class _JsonFormatter(logging.Formatter):
     """One JSON object per line; `fields` (job, rank, attempt, ...) are in every one."""
 
@@ -110,21 +103,13 @@ class _JsonFormatter(logging.Formatter):
 class _StderrHandler(logging.StreamHandler[Any]):
     """Writes to whatever `sys.stderr` is at the moment: a forked process may have redirected it."""
 
-    def __init__(self) -> None:
-        logging.Handler.__init__(self)
-
-    @property
-    def stream(self) -> Any:
-        """The current stderr."""
-        return sys.stderr
-
-    @stream.setter
-    def stream(self, _: Any) -> None:
-        return
+    def emit(self, record: logging.LogRecord) -> None:
+        self.stream = sys.stderr
+        super().emit(record)
 
 
 def formatter(log_format: str, role: str, fields: Mapping[str, Any]) -> logging.Formatter:
-    """Return a log formatter for `log_format`, "text" or "json"."""
+    """Return a formatter for "json", or for `07:15:02.113 INFO worker 3 (attempt 1) of digits: message`."""
     if log_format == "json":
         return _JsonFormatter({"role": role, **fields})
     who = role
@@ -135,7 +120,9 @@ def formatter(log_format: str, role: str, fields: Mapping[str, Any]) -> logging.
         who += f" (attempt {fields['attempt']})"
     if "process" in fields:
         who += f" process {fields['process']}"
-    return _TextFormatter(f"{who} of {fields['job']}" if "job" in fields else who)
+    if "job" in fields:
+        who += f" of {fields['job']}"
+    return logging.Formatter(f"%(asctime)s.%(msecs)03d %(levelname)s {who}: %(message)s", "%H:%M:%S")
 
 
 def add_program_packages(names: Iterable[str]) -> None:
@@ -171,10 +158,5 @@ def configure(log_format: str, role: str, *, level: int = _DEFAULT_LEVEL, **fiel
     handler = _StderrHandler()
     handler.addFilter(_is_wanted)
     handler.setFormatter(formatter(log_format, role, fields))
-    root = logging.getLogger()
-    for old in list(root.handlers):
-        root.removeHandler(old)
-        old.close()
-    root.addHandler(handler)
-    root.setLevel(level)
+    logging.basicConfig(level=level, handlers=[handler], force=True)
     logging.captureWarnings(True)

@@ -19,7 +19,6 @@ from msgspec import structs
 from backupsync.protocol.control_api import AggregatorStatus
 
 VARIABLE: Final = "BACKUPSYNC_TERMINATION_LOG"
-"""The environment variable that overrides the path of the termination message."""
 DEFAULT_PATH: Final = "/dev/termination-log"
 MAX_BYTES: Final = 4096
 """The most bytes of a container's termination message that the kubelet reads."""
@@ -131,15 +130,10 @@ def write_termination_message(
     The file is never created: if it is missing, the process is not in a container.
     """
     try:
-        handle = os.open(message_path(environment), os.O_WRONLY | os.O_TRUNC | os.O_CLOEXEC)
+        with os.fdopen(os.open(message_path(environment), os.O_WRONLY | os.O_TRUNC), "wb") as file:
+            file.write(tail(text, limit).encode())
     except OSError:
         return False
-    try:
-        os.write(handle, tail(text, limit).encode())
-    except OSError:
-        return False
-    finally:
-        os.close(handle)
     return True
 
 

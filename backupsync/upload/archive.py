@@ -113,10 +113,8 @@ def unpack(file: IO[bytes], sha256: str, directory: Path) -> None:
 
 
 def _verify(file: IO[bytes], sha256: str) -> None:
-    digest = hashlib.sha256()
     file.seek(0)
-    while chunk := file.read(_CHUNK_BYTES):
-        digest.update(chunk)
+    digest = hashlib.file_digest(file, "sha256")  # type: ignore[arg-type]
     file.seek(0)
     if digest.hexdigest() != sha256:
         raise BackupSyncError(
