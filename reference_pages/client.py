@@ -17,7 +17,6 @@ from backupsync.protocol import status_fields
 from backupsync.runtime.markdown import markdown_table
 from backupsync_client import job_types
 from backupsync_client.cli.app import app
-from backupsync_client.cli.help import default_of, spelling
 from backupsync_client.cli.options import PANEL
 from backupsync_client.cluster import client, errors, types
 from backupsync_client.python_api import api
@@ -328,7 +327,7 @@ def _commands() -> Iterator[str]:
     rows_of_run = [_row(p) for p in group.commands["run"].params]
     for name, command in group.commands.items():
         arguments = [p for p in command.params if p.param_type_name == "argument"]
-        usage = " ".join(["backupsync", name, "[OPTIONS]", *map(spelling, arguments)])
+        usage = " ".join(["backupsync", name, "[OPTIONS]", *map(_spelling, arguments)])
         options = [p for p in command.params if p.param_type_name == "option"]
         backend_options = [p for p in options if p.rich_help_panel == PANEL]
         rows = [_row(p) for p in [*arguments, *options] if p not in backend_options]
@@ -349,8 +348,18 @@ def _commands() -> Iterator[str]:
 
 
 def _row(parameter: Any) -> tuple[str, str]:
-    default = f" (default: `{value}`)" if (value := default_of(parameter)) else ""
-    return f"`{spelling(parameter)}`", _flags_as_code(parameter.help) + default
+    value = parameter.default
+    has_default = isinstance(value, str | int | float | Path) and not isinstance(value, bool) and value != ""
+    default = f" (default: `{value}`)" if has_default else ""
+    return f"`{_spelling(parameter)}`", _flags_as_code(parameter.help) + default
+
+
+def _spelling(parameter: Any) -> str:
+    """Return an option as in `-n, --namespace NAMESPACE`, or an argument as in `[PATH]...`."""
+    if parameter.param_type_name == "option":
+        return f"{', '.join(sorted(parameter.opts, key=len))} {parameter.metavar or ''}".strip()
+    name = parameter.metavar if parameter.required else f"[{parameter.metavar}]"
+    return name if parameter.nargs == 1 else f"{name}..."
 
 
 def _flags_as_code(text: str) -> str:

@@ -33,9 +33,9 @@ app = typer.Typer(
     "workers. In each iteration, its aggregator (a parameter server) averages the first N gradients that "
     "arrive and drops the rest. To begin, run `backupsync init --template program`.",
     no_args_is_help=True,
-    rich_markup_mode="rich",
+    rich_markup_mode=None,  # the boxes show Python types, and leave little room for the descriptions
     pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 
 

@@ -111,7 +111,7 @@ class JobOptions(NamedTuple):
     arguments: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[ARGUMENTS]",
+            metavar="ARGUMENTS",
             help="The script's own arguments. Everything after SCRIPT.py is passed to it.",
         ),
     ] = None

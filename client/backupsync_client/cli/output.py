@@ -16,7 +16,7 @@ from typer.core import TyperGroup
 from backupsync.errors import BackupSyncError
 from backupsync.spec.validation import LISTED_PROBLEMS, DocumentError
 from backupsync_client.cli.backend import CommandResult
-from backupsync_client.cli.help import print_help
+from backupsync_client.cli.help import Sections, write_sections
 from backupsync_client.cli.options import Output
 from backupsync_client.console import LiteralConsole, print_text
 from backupsync_client.local.events import Event
@@ -40,9 +40,13 @@ class CommandGroup(TyperGroup):
         except (KeyboardInterrupt, SecondInterrupt):
             raise typer.Exit(INTERRUPTED) from None
 
-    def format_help(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
-        """Print the help screen."""
-        print_help(self, ctx)
+    def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
+        """List the commands by their `rich_help_panel`."""
+        sections: Sections = {}
+        command: Any
+        for name, command in self.commands.items():
+            sections.setdefault(command.rich_help_panel, []).append((name, command.help.partition("\n")[0]))
+        write_sections(formatter, sections)
 
 
 def print_message(text: str) -> None:

@@ -34,7 +34,7 @@ def compare_jobs(
     jobs: Annotated[
         list[str],
         typer.Argument(
-            metavar="JOB...",
+            metavar="JOB",
             help="Names of the local jobs to compare. They can be finished or still running.",
         ),
     ],

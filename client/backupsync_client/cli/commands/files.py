@@ -18,7 +18,7 @@ from backupsync_client.cluster import Client, NotFound
 Paths = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[PATH]...",
+        metavar="PATH",
         help="Files, directories or patterns such as '*.json', relative to the script's working directory. "
         "(default: all files)",
     ),

@@ -63,7 +63,7 @@ def init(
     directory: Annotated[
         Path | None,
         typer.Argument(
-            metavar="[DIRECTORY]",
+            metavar="DIRECTORY",
             help="Directory for the files, which is created if necessary. (default: the current directory)",
         ),
     ] = None,

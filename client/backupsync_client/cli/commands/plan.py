@@ -39,7 +39,7 @@ _SLOWEST_LINK: Final = 0.0001
 _Job = Annotated[
     str | None,
     typer.Argument(
-        metavar="[JOB]",
+        metavar="JOB",
         help="Name of a job to analyze, or path to a manifest, which is then run briefly on this "
         "machine to measure it.",
     ),

@@ -22,7 +22,7 @@ def plot(
     runs: Annotated[
         list[Path],
         typer.Argument(
-            metavar="RUN...",
+            metavar="RUN",
             help="Runs to plot. Each is the name of a local job, or a file written by `backupsync run "
             "--report` or `--trace` (*.jsonl).",
         ),

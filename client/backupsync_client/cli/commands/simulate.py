@@ -46,7 +46,7 @@ class Seeds(StrEnum):
 Scenarios = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[SCENARIO]...",
+        metavar="SCENARIO",
         help="Names of the built-in straggler scenarios to simulate, such as persistent or pauses. "
         "break-even selects those that show when a replacement pays: a slightly slow machine in a small "
         "job that a replacement stops for a minute. cluster selects those in which the operator has a finite "
