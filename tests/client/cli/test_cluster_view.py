@@ -73,7 +73,7 @@ def test_the_view_fits_and_shows_everything(width):
     text = drawn(render_job(job(), now=NOW), width)
     assert max(map(len, text.splitlines())) <= width
     for message in (
-        "digits  Running  BackupSync  N=4 b=2  5/6 workers live  age 3m0s  in team",
+        "digits  Running  BackupSync  N=4 b=2  5/6 workers live  age 3m10s  in team",
         "iteration 212/400  8.92/s  0:21 left",
         "loss 0.2345   examples 27,136   accuracy 0.91",
         "digits-aggregator-2  ready  on node-b  1 disruption  checkpoint at",
@@ -150,8 +150,8 @@ def test_jobs_are_a_table():
     text = drawn(render_jobs([job(), job_of(OBJECT)], namespaces=True, now=NOW))
     headings, running, pending = (line.split() for line in text.splitlines())
     assert headings == ["NAMESPACE", "JOB", "STATE", "WORKERS", "ITERATION", "RATE", "REMAINING", "AGE"]
-    assert running == ["team", "digits", "Running", "5/6", "212/400", "8.92/s", "21s", "3m"]
-    assert pending == ["team", "digits", "Pending", "0/0", "–", "–", "–", "3m"]
+    assert running == ["team", "digits", "Running", "5/6", "212/400", "8.92/s", "21s", "3m10s"]
+    assert pending == ["team", "digits", "Pending", "0/0", "–", "–", "–", "3m10s"]
 
 
 def test_the_one_line_status():

@@ -209,7 +209,7 @@ def test_a_custom_termination_message_path_is_passed_to_the_process():
         ({"limits": {"cpu": "100m"}}, 1),
         ({"requests": {"cpu": "2"}}, 2),
         ({"limits": {"memory": "1Gi"}, "requests": {"cpu": "3"}}, 3),
-        ({"limits": {"cpu": "nonsense"}}, 1),
+        ({"limits": {"cpu": None, "nvidia.com/gpu": None}}, 1),
         ({"limits": {"cpu": "2000000u"}}, 2),
     ],
 )
