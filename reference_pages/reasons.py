@@ -42,7 +42,7 @@ def _section(group: groups.Group) -> Iterator[str]:
     yield f"## {group.title}"
     yield group.introduction
     if group.shared:
-        yield f"Reasons that are explained in other sections: {', '.join(map(_link, sorted(group.shared)))}."
+        yield f"Explained in other sections: {', '.join(map(_link, sorted(group.shared)))}."
     for entry in group.entries:
         yield f"### {entry.reason}"
         yield entry.meaning
