@@ -11,10 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
-from itertools import accumulate, pairwise
 from mmap import mmap
-from typing import NamedTuple
 
 from msgspec import UNSET, UnsetType, structs
 
@@ -52,13 +49,14 @@ from backupsync.protocol.wire.messages import (
     Timing,
 )
 from backupsync.protocol.wire.optimizer_description import OptimizerDescription
-from backupsync.protocol.wire.quantization import encode_gradient, piece_sizes
+from backupsync.protocol.wire.quantization import encode_gradient
 from backupsync.protocol.wire.schema import Schema, chunks, shared_buffers
 from backupsync.protocol.wire.shared_memory import ReadOnlyMapping
 from backupsync.protocol.zmq_client import ConnectionLost, Link
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.program_digests import PROGRAM_FILES
 from backupsync.spec import JobSpec
+from backupsync_worker.connection.gradient_layout import GradientLayout, GradientMessage
 from backupsync_worker.connection.inbox import Inbox
 from backupsync_worker.connection.join import FetchedWeights, Joiner
 from backupsync_worker.connection.sections import AGGREGATOR
@@ -78,16 +76,6 @@ _log = logging.getLogger(__name__)
 
 class RestartRequired(Exception):  # noqa: N818 -- a request, not a fault
     """Raised when the worker needs a fresh process to continue. It then exits with Exit.RESTART."""
-
-
-class GradientMessage(NamedTuple):
-    """One of the messages in which a worker sends its gradient, before the payload is encoded."""
-
-    ranges: Sequence[tuple[int, int]]
-    """The (start, stop) ranges of the flat gradient's elements that this message carries. With Int8, each
-    range is quantized in its own blocks."""
-    seed: tuple[int, ...]
-    send: Callable[[Buffer], None]
 
 
 class ModelInfo:
@@ -178,6 +166,7 @@ class Membership:
         self.inbox = Inbox(0, 0, 0)
         self._mappings = SharedMemoryMappings(None)
         self._can_map = True
+        self._gradient_layout: GradientLayout | None = None
         self._ended = threading.Event()
         self._heartbeat_thread = threading.Thread(target=self._run_heartbeats, name="heartbeat", daemon=True)
         self._heartbeat_thread.start()
@@ -293,41 +282,25 @@ class Membership:
         self, assign: Assign, schema: Schema, offset: int, data: memoryview, narrowed: Sequence[range] = ()
     ) -> None:
         """Send the chunk at byte `offset`. `narrowed` are the ranges of its elements that are in bfloat16."""
-        item_bytes = schema.gradient_item_bytes(self._wire)
-        begin = offset // item_bytes
-        end = begin + len(data) // item_bytes
+        for message in self.gradient_layout(schema).messages(offset, len(data), narrowed):
+            seed = self.rounding_seed(assign, message)
+            payload = encode_gradient(self._wire, message.values(data), message.sizes, seed)
+            self.send_gradient_message(assign, message, payload)
 
-        def view_of(start: int, stop: int) -> memoryview:
-            piece = next((piece for piece in narrowed if start in piece), None)
-            if piece is None:
-                return data[(start - begin) * item_bytes : (stop - begin) * item_bytes]
-            halves = data[(piece.start - begin) * item_bytes :]
-            return halves[2 * (start - piece.start) : 2 * (stop - piece.start)]
+    def gradient_layout(self, schema: Schema) -> GradientLayout:
+        """`schema` may be newer than the job's, just after the program has unfrozen or written a tensor."""
+        if self._gradient_layout is None or self._gradient_layout.schema is not schema:
+            self._gradient_layout = GradientLayout(schema, self._wire)
+        return self._gradient_layout
 
-        for message in self.gradient_messages(assign, schema, begin, end, narrowed):
-            sizes = [stop - start for start, stop in message.ranges]
-            views = [view_of(start, stop) for start, stop in message.ranges]
-            values: Buffer
-            if sum(map(len, views)) == len(data):
-                values = data
-            elif len(views) == 1:
-                values = views[0]
-            else:
-                values = b"".join(views)
-            message.send(encode_gradient(self._wire, values, sizes, message.seed))
+    def rounding_seed(self, assign: Assign, message: GradientMessage) -> tuple[int, ...]:
+        """Return the seed with which a message is quantized to Int8."""
+        return (self._seed, assign.ticket, *message.seed_labels)
 
-    def gradient_messages(
-        self, assign: Assign, schema: Schema, begin: int, end: int, narrowed: Sequence[range] = ()
-    ) -> list[GradientMessage]:
-        """Return the unsent messages for the gradient's elements [begin, end)."""
-        offset = begin * schema.gradient_item_bytes(self._wire)
-        sizes = _piece_sizes(schema, begin, end) if self._wire.packs else ()
-        if narrowed:
-            cuts = {begin, end}.union(*((piece.start, piece.stop) for piece in narrowed))
-            sizes = tuple(stop - start for start, stop in pairwise(sorted(cuts)))
-        ranges = list(pairwise(accumulate(sizes or [end - begin], initial=begin)))
-        chunk = Chunk(assign.iteration, assign.ticket, offset, sizes, which_narrowed(ranges, narrowed))
-        return [GradientMessage(ranges, (self._seed, assign.ticket, offset), partial(self.send, chunk))]
+    def send_gradient_message(self, assign: Assign, message: GradientMessage, payload: Buffer) -> None:
+        """Send one message of `gradient_layout` with its encoded values."""
+        sizes = message.sizes if self._wire.packs or message.narrowed else ()
+        self.send(Chunk(assign.iteration, assign.ticket, message.offset, sizes, message.narrowed), payload)
 
     def ready(self, *, at_once: bool = False) -> None:
         """Ask the aggregator for work (READY), at most once per heartbeat interval unless `at_once`."""
@@ -556,18 +529,6 @@ class Membership:
         self._metrics.sent(link.sent_bytes - sent)
         self._metrics.received(link.received_bytes - received)
         self._counted_bytes = (link.sent_bytes, link.received_bytes)
-
-
-def which_narrowed(ranges: Sequence[tuple[int, int]], narrowed: Sequence[range]) -> tuple[bool, ...]:
-    """Return the field `narrowed` of the message that carries these `ranges` of the flat gradient."""
-    if not narrowed:
-        return ()
-    flags = tuple(any(start in piece for piece in narrowed) for start, _ in ranges)
-    return flags if any(flags) else ()
-
-
-def _piece_sizes(schema: Schema, begin: int, end: int) -> tuple[int, ...]:
-    return piece_sizes(begin, end, [slot.offset for slot in schema.gradient])
 
 
 def exit_code(refused: RefusedError) -> Exit:

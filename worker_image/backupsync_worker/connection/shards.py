@@ -10,7 +10,6 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 import zmq
@@ -32,19 +31,18 @@ from backupsync.protocol.wire.messages import (
     Shards,
     ShardUnreachable,
 )
-from backupsync.protocol.wire.partition import GradientPart, Partition
+from backupsync.protocol.wire.partition import Partition
 from backupsync.protocol.wire.schema import Schema
 from backupsync.protocol.zmq_client import SLICE, ConnectionLost, Link
 from backupsync.runtime.process import raise_open_file_limit
 from backupsync.spec import JobSpec
+from backupsync_worker.connection.gradient_layout import GradientLayout, GradientMessage
 from backupsync_worker.connection.inbox import Inbox, ShardedInbox
 from backupsync_worker.connection.membership import (
     GOODBYE_SECONDS,
-    GradientMessage,
     Membership,
     ModelInfo,
     RestartRequired,
-    which_narrowed,
 )
 from backupsync_worker.connection.shard_connections import ShardConnectionLost, ShardConnections
 from backupsync_worker.runtime.signals_and_restart import Stopped
@@ -97,8 +95,7 @@ class ShardedMembership(Membership):
         self._detached = False
         """Whether the worker has lost a shard, and waits for new connections."""
         self._failing_since: float | None = None
-        self._gradient_layout: Partition | None = None
-        self._chunk_parts: dict[tuple[int, int], dict[int, GradientPart]] = {}
+        self._gradient_totals: list[int] = []
         self._counted_shard_bytes = (0, 0)
         self._unconfirmed_bytes = 0
         self._deadline = math.inf
@@ -140,52 +137,27 @@ class ShardedMembership(Membership):
             for index in orders.keys() & self._shards.links.keys():
                 self._shards.send(index, orders[index])
 
-    def gradient_messages(
-        self, assign: Assign, schema: Schema, begin: int, end: int, narrowed: Sequence[range] = ()
-    ) -> list[GradientMessage]:
-        """Return a message for each shard that holds any of the gradient's elements [begin, end)."""
+    def gradient_layout(self, schema: Schema) -> GradientLayout:
+        """Divide the gradient among the shards. Raises ConnectionLost."""
+        current = self.inbox.partition
+        if self._shards is None or current is None:
+            raise ConnectionLost(_NO_SHARDS)
+        if self._gradient_layout is None or self._gradient_layout.schema is not schema:
+            partition = Partition(schema, current.owners, len(current.parts))
+            self._gradient_layout = GradientLayout(schema, self._wire, partition)
+            self._gradient_totals = [part.gradient_elements for part in partition.parts]
+        return self._gradient_layout
+
+    def send_gradient_message(self, assign: Assign, message: GradientMessage, payload: Buffer) -> None:
+        """Send the message to its shard."""
         if self._shards is None or isinstance(assign.serial, UnsetType):
             raise ConnectionLost(_NO_SHARDS)
-        offset = begin * schema.gradient_item_bytes(self._wire)
-        messages = []
-        partition, parts = self._split(schema, begin, end)
-        for index, part in parts.items():
-            sizes = tuple(stop - start for start, stop in part.ranges)
-            total = partition.parts[index].gradient_elements
-            flags = which_narrowed(part.ranges, narrowed)
-            chunk = shard.GradientChunk(assign.serial, part.offset, total, sizes, flags)
-            send = partial(self._send_to, index, chunk)
-            messages.append(GradientMessage(part.ranges, (self._seed, assign.ticket, offset, index), send))
-        return messages
-
-    def _send_to(self, index: int, chunk: shard.GradientChunk, payload: Buffer) -> None:
-        if self._shards is None:
-            raise ConnectionLost(_NO_SHARDS)
+        index = message.receiver
+        total = self._gradient_totals[index]
+        chunk = shard.GradientChunk(assign.serial, message.offset, total, message.sizes, message.narrowed)
         if self._fails_over:
             self._sent_chunks.append((index, chunk, payload))
         self._shards.send(index, chunk, payload)
-
-    def _split(self, schema: Schema, begin: int, end: int) -> tuple[Partition, dict[int, GradientPart]]:
-        """Divide the gradient's elements [begin, end) among the shards.
-
-        `schema` may be newer than the job's, just after the program has unfrozen or written a tensor.
-        """
-        partition = self._gradient_layout
-        job_partition = self.inbox.partition
-        assert job_partition is not None, (
-            "the worker received a mini-batch before the addresses of the shards"
-        )
-        if (
-            partition is None
-            or partition.schema is not schema
-            or partition.owners is not job_partition.owners
-        ):
-            partition = Partition(schema, job_partition.owners, len(job_partition.parts))
-            self._gradient_layout = partition
-            self._chunk_parts.clear()
-        if (begin, end) not in self._chunk_parts:
-            self._chunk_parts[begin, end] = partition.split_gradient(begin, end)
-        return partition, self._chunk_parts[begin, end]
 
     def lose(self, why: ConnectionLost) -> None:
         """Close the connections to the shards, and the one to the aggregator unless only a shard was lost."""
@@ -249,6 +221,7 @@ class ShardedMembership(Membership):
         self._close_shards()
         patience = _MOVE_HEARTBEATS * self._wire.heartbeat_seconds if self._fails_over else _MOVE_SECONDS
         self._shards = ShardConnections(message.connection, self._key, patience)
+        self._gradient_layout = None
         self._detached = False
         for index, address in enumerate(message.addresses):
             self._connect(self._shards, index, *address)

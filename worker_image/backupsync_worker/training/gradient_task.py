@@ -470,17 +470,19 @@ class GradientTask:
 
     def _quantize(self, begin: int, values: Tensor) -> tuple[Tensor, Callable[[memoryview], None]]:
         """Return a chunk's Int8 bytes on its GPU, and a function that sends the host's copy of them."""
-        messages = self._member.gradient_messages(self.assign, self._flat.schema, begin, begin + len(values))
-        payloads = [
-            quantize([values[start - begin : stop - begin] for start, stop in message.ranges], message.seed)
-            for message in messages
-        ]
+        layout = self._member.gradient_layout(self._flat.schema)
+        messages = layout.messages(begin * values.itemsize, values.nbytes)
+        chunk = values.contiguous().view(torch.uint8)
+        payloads = []
+        for message in messages:
+            pieces = [chunk[place].view(values.dtype) for place in message.places]
+            payloads.append(quantize(pieces, self._member.rounding_seed(self.assign, message)))
         ends = list(accumulate(map(len, payloads), initial=0))
 
         def send(data: memoryview) -> None:
             with self.watch.measure("push"):
                 for message, (start, stop) in zip(messages, pairwise(ends), strict=True):
-                    message.send(data[start:stop])
+                    self._member.send_gradient_message(self.assign, message, data[start:stop])
             self.check()
 
         return torch.cat(payloads), send
