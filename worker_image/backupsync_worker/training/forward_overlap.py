@@ -14,6 +14,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -106,7 +107,8 @@ class ForwardOverlap:
         self._arriving: ArrivingSection | None = None
         """The current forward pass's parameters, while only some of them are loaded."""
         self._loaded_buckets = 0
-        """How many buckets of parameters have been loaded so far for the current forward pass."""
+        self._used_buckets = 0
+        """How many of the loaded buckets the program may have read."""
         self._task: GradientTask | None = None
         self.check: OverlapCheck | None = None
         """The check of the current forward pass, if it has one."""
@@ -175,6 +177,7 @@ class ForwardOverlap:
             self._last_bucket = last_buckets(plan.buckets)
             self._guard = FirstUseGuard(self._last_bucket, self._on_use, self._check_arrival)
             self._loaded_buckets = 0
+            self._used_buckets = 0
             self._member.inbox.overlaps = iteration
         elif plan is not None:
             if is_check_due and (source := self._member.inbox.arriving(iteration)) is not None:
@@ -268,12 +271,14 @@ class ForwardOverlap:
 
     def _has_view(self, slots: list[Slot]) -> bool:
         """Whether the program keeps a view of these CPU parameters, such as an array, which cannot wait."""
-        first, *others = (tensor for slot in slots for tensor in self._flat.tensors(slot))
-        return first.is_cpu and not owns_storage(first, len(others))
+        tensors = [tensor for slot in slots for tensor in self._flat.tensors(slot)]
+        return tensors[0].is_cpu and not owns_storage(tensors[0], len(tensors) - 1)
 
     def _on_use(self, storage: int | None) -> None:
         assert self._plan is not None and self._guard is not None
         count = len(self._plan.buckets) if storage is None else self._last_bucket[storage]
+        if count <= self._used_buckets:
+            return
         if not self._load(count):
             self._guard.release()
             if self._interruptible:
@@ -292,7 +297,8 @@ class ForwardOverlap:
         assert self._plan is not None and self._arriving is not None
         assert self._task is not None and self._guard is not None
         if not self._arriving.complete:
-            self._task.receive_without_waiting()
+            ahead = min(self._used_buckets + 1, len(self._plan.buckets))
+            self._task.await_parameters(partial(self._load_arrived, 0, ahead))
         bytes_to_copy = sum(bucket.size for bucket in self._plan.buckets[self._loaded_buckets :])
         copies_overlap = (
             self._flat.device.type == "cuda" and bytes_to_copy > self._guard.calls * COPIED_PER_CALL
@@ -341,10 +347,11 @@ class ForwardOverlap:
         assert self._plan is not None and self._task is not None
         ahead = min(count + 1, len(self._plan.buckets))  # a GPU copies the next one while it computes
         arrived = self._loaded_buckets >= ahead or self._task.await_parameters(
-            lambda: self._load_arrived(count, ahead)
+            partial(self._load_arrived, count, ahead)
         )
-        for bucket in self._plan.buckets[: min(count, self._loaded_buckets)]:
-            bucket.use()
+        while self._used_buckets < min(count, self._loaded_buckets):
+            self._plan.buckets[self._used_buckets].use()
+            self._used_buckets += 1
         return arrived
 
     def _load_arrived(self, needed: int, limit: int) -> bool:

@@ -259,10 +259,6 @@ class GradientTask:
         self.watch.began += time.monotonic() - began
         return has_parameters
 
-    def receive_without_waiting(self) -> None:
-        """Take the chunks of parameters that have come in. A lost connection abandons the gradient."""
-        self.await_parameters(lambda: True)
-
     def begin(self, flat: FlatModel) -> None:
         """Seed the generators and set up the accumulation, before the first forward pass."""
         self._flat = flat
