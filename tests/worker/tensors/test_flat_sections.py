@@ -179,6 +179,19 @@ def test_the_commit_payload_does_not_change_with_the_model():
     assert hashlib.sha256(payload).digest() == before
 
 
+@pytest.mark.parametrize(("size", "keeps_a_copy"), [(4 << 20, True), ((4 << 20) + 64, False)])
+def test_each_commit_has_its_own_payload_and_only_small_buffers_keep_a_flat_copy(size, keeps_a_copy):
+    model = nn.Linear(1, 1)
+    model.register_buffer("table", torch.zeros(size, dtype=torch.uint8))
+    this = flat(model)
+    payloads = []
+    for _ in range(2):
+        model.table += 1
+        payloads.append(this.buffers())
+    assert list(map(bytes, payloads)) == [b"\1" * size, b"\2" * size]
+    assert (this._outgoing is not None) == keeps_a_copy
+
+
 def test_a_reassigned_buffer_is_still_read_and_written():
     model = nn.Linear(1, 1)
     model.register_buffer("seen", torch.zeros(1))

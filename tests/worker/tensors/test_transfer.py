@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from backupsync_worker.tensors import transfer
 from backupsync_worker.tensors.transfer import Region, download
 
 VALUES = torch.arange(1.0, 7.0).view(2, 3)
@@ -20,3 +21,12 @@ def test_only_the_region_is_written(tensor):
 def test_a_region_beyond_the_array_is_refused():
     with pytest.raises(RuntimeError):
         download([Region(VALUES, 4, torch.float32)], torch.zeros(VALUES.nbytes, dtype=torch.uint8))
+
+
+@pytest.mark.parametrize(("gap", "staged_bytes"), [(1 << 20, [(1 << 20) + 128]), ((1 << 20) + 64, [64, 64])])
+def test_a_large_gap_between_two_tensors_is_not_staged(monkeypatch, gap, staged_bytes):
+    staged = []
+    monkeypatch.setattr(transfer, "fill", lambda _, targets: staged.extend(len(part) for _, part in targets))
+    regions = [Region(torch.zeros(16), offset, torch.float32) for offset in (0, 64 + gap)]
+    transfer.upload(None, regions)
+    assert staged == staged_bytes

@@ -3,6 +3,7 @@
 from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, filterfalse
+from operator import attrgetter
 from typing import Final
 
 import numpy as np
@@ -19,6 +20,8 @@ AGGREGATOR: Final = -1
 """The index that stands for the aggregator where senders of parameters are identified by their shard's
 index."""
 _Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
+_Range = tuple[int | None, int, int]
+"""The fields of a `Piece`. A plain tuple takes a tenth of the time to create."""
 
 
 class Version:
@@ -56,32 +59,32 @@ class Version:
         return other
 
     def has(self, begin: int, end: int) -> bool:
-        """Whether all bytes of the parameters from offset `begin` to `end` have arrived."""
+        """Whether the bytes [begin, end) have arrived."""
         while begin < end:
-            if not (view := self._rest_of_chunk(begin)):
+            offset, chunk = self._chunk_before(begin)
+            if offset + len(chunk) <= begin:
                 return False
-            begin += len(view)
+            begin = offset + len(chunk)
         return True
 
-    def read(self, begin: int, end: int) -> Iterator[memoryview]:
-        """Yield the bytes from `begin` to `end` in pieces, with zeros for those that have not arrived."""
-        while begin < end:
-            if view := self._rest_of_chunk(begin):
-                yield view[: end - begin]
-                begin += len(view)
-                continue
-            following = bisect_right(self.offsets, begin)
-            gap_end = min(end, self.offsets[following]) if following < len(self.offsets) else end
-            yield memoryview(bytes(gap_end - begin))
-            begin = gap_end
+    def read(self, begin: int, end: int) -> _Bytes:
+        """Return the first bytes of [begin, end): the rest of a chunk, or zeros until the next one."""
+        offset, chunk = self._chunk_before(begin)
+        if (size := min(end, offset + len(chunk)) - begin) > 0:
+            return np.frombuffer(chunk, np.uint8, size, begin - offset)
+        following = bisect_right(self.offsets, begin)
+        gap_end = min(end, self.offsets[following]) if following < len(self.offsets) else end
+        return np.zeros(gap_end - begin, np.uint8)
 
-    def _rest_of_chunk(self, begin: int) -> memoryview | None:
-        """Return the bytes from `begin` to the end of their chunk; None or empty if it has not arrived."""
-        index = bisect_right(self.offsets, begin)
-        if index == 0:
-            return None
-        offset = self.offsets[index - 1]
-        return memoryview(self.chunks.get(offset, b""))[begin - offset :]
+    def _chunk_before(self, position: int) -> tuple[int, Buffer]:
+        """Return the last chunk that begins at or before `position`, and its offset."""
+        index = bisect_right(self.offsets, position)
+        offset = self.offsets[index - 1] if index else 0
+        return offset, self.chunks.get(offset, b"")
+
+
+_PADDING: Final = Version(-1, 0)
+"""It has no chunks, and so reads as zeros."""
 
 
 class Section:
@@ -139,19 +142,16 @@ class ArrivingSection(ChunkedArray[_Bytes]):
         super().__init__(())
         self._versions = versions
         self._pieces = pieces
-        self._cuts = list(accumulate((piece.size for piece in pieces), initial=0))
-        """The offset in the flat array at which each sender's piece starts, and then the total length. It
-        replaces the base class's list, from which the length is read."""
-        self._arrived: set[Piece] = set()
-        """The byte ranges that are known to have arrived. They are cached, as `has` is called after every
-        message."""
+        # The base class reads the length from this list of the offsets at which the pieces begin.
+        self._cuts = list(accumulate(map(attrgetter("size"), pieces), initial=0))
+        self._arrived: set[_Range] = set()  # cached, as `has` is called after every message
 
     @property
     def complete(self) -> bool:
         """Whether all of this iteration's parameters have arrived from every sender."""
         return all(version.complete for version in self._versions.values())
 
-    def has(self, ranges: Iterable[Piece]) -> bool:
+    def has(self, ranges: Iterable[_Range]) -> bool:
         """Whether these byte ranges, each within what one shard or the aggregator sends, have arrived."""
         for piece in filterfalse(self._arrived.__contains__, ranges):
             shard, offset, size = piece
@@ -166,7 +166,7 @@ class ArrivingSection(ChunkedArray[_Bytes]):
 
     def ranges_of(self, slots: Iterable[Slot]) -> list[Piece]:
         """Return the sender and byte range of each part of these tensors, with adjacent ranges joined."""
-        pieces: list[Piece] = []
+        pieces: list[_Range] = []
         for slot in slots:
             pieces += self._locate(slot.offset, slot.offset + slot.size)
         joined: list[Piece] = []
@@ -189,23 +189,21 @@ class ArrivingSection(ChunkedArray[_Bytes]):
     def between(self, begin: int, end: int) -> Sequence[tuple[int, int, _Bytes]]:
         """Return the parameters' bytes from offset `begin` to `end`, as (start, stop, view) per chunk."""
         views = []
-        for piece in self._locate(begin, end):
-            for view in self._read(piece):
-                views.append((begin, begin + len(view), np.frombuffer(view, np.uint8)))
+        for shard, offset, size in self._locate(begin, end):
+            version = _PADDING if shard is None else self._versions[shard]
+            position = offset
+            while position < offset + size:
+                view = version.read(position, offset + size)
+                views.append((begin, begin + len(view), view))
                 begin += len(view)
+                position += len(view)
         return views
 
-    def _read(self, piece: Piece) -> Iterable[memoryview]:
-        if piece.shard is None:
-            return [memoryview(bytes(piece.size))]
-        version = self._versions[piece.shard]
-        return version.read(piece.offset, piece.offset + piece.size)
-
-    def _locate(self, begin: int, end: int) -> Iterator[Piece]:
+    def _locate(self, begin: int, end: int) -> Iterator[_Range]:
         index = bisect_right(self._cuts, begin) - 1
         while begin < end:
-            piece = self._pieces[index]
+            shard, offset, _ = self._pieces[index]
             stop = min(self._cuts[index + 1], end)
-            yield Piece(piece.shard, piece.offset + begin - self._cuts[index], stop - begin)
+            yield shard, offset + begin - self._cuts[index], stop - begin
             begin = stop
             index += 1

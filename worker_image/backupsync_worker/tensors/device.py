@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from backupsync.errors import ProgramError
 from backupsync.protocol.wire.schema import ITEM_BYTES
@@ -24,7 +24,7 @@ and its target are contiguous and have the same dtype and shape."""
 _PAGE_BYTES: Final = 4096
 _ALIASING_BYTES: Final = 1024
 """A memory copy is slow if its target's offset within a page is less than this many bytes after its source's
-(4K aliasing); see `copy_memory`."""
+(4K aliasing); see `_copy_memory`."""
 _NAMED_SHAPES: Final = 6
 _LONGEST_KEY: Final = 40
 """The most characters of a dict key that are shown when an error lists a batch's shapes. The list must fit
@@ -133,15 +133,7 @@ def bytes_of(tensor: Tensor) -> Bytes:
     return flat.view(torch.uint8).numpy()
 
 
-def is_plain(value: object) -> bool:
-    """Return whether `value` is an ordinary contiguous CPU tensor, whose memory can be read as its values."""
-    if type(value) is not Tensor and type(value) is not nn.Parameter:
-        return False
-    special = value.is_nested or value.is_quantized or value.is_conj() or value.is_neg()
-    return value.is_cpu and value.layout is torch.strided and not special and value.is_contiguous()
-
-
-def copy_memory(target: int, source: int, size: int) -> None:
+def _copy_memory(target: int, source: int, size: int) -> None:
     """Copy bytes with the C library, which unlike torch can bypass the cache.
 
     That is five times slower if the target's page offset is less than a kilobyte after the source's (4K
@@ -171,7 +163,7 @@ def copy_on_host(target: Tensor, source: Tensor) -> None:
     """Copy `source` to `target`, casting if their dtypes differ."""
     alike = source.dtype is target.dtype and source.shape == target.shape
     if alike and source.nbytes >= _LARGE_BYTES and source.is_contiguous() and target.is_contiguous():
-        copy_memory(target.data_ptr(), source.data_ptr(), source.nbytes)
+        _copy_memory(target.data_ptr(), source.data_ptr(), source.nbytes)
     else:
         target.copy_(source)
 

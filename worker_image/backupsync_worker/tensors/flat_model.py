@@ -4,6 +4,7 @@ Sections are copied or mapped into the model's existing tensors, which are never
 """
 
 import logging
+import math
 from collections.abc import Collection, Iterable, Iterator
 
 import numpy as np
@@ -16,18 +17,28 @@ from backupsync.protocol.wire.frames import Buffer
 from backupsync.protocol.wire.schema import Schema, Section, Slot
 from backupsync.protocol.wire.shared_memory import ReadOnlyMapping
 from backupsync_worker.tensors.change_tracker import ChangeTracker
-from backupsync_worker.tensors.device import DTYPES, Bytes, bytes_of
+from backupsync_worker.tensors.device import DTYPES, Bytes
 from backupsync_worker.tensors.gradient_push import GradientPush
 from backupsync_worker.tensors.loss_scaling import LossScaler
 from backupsync_worker.tensors.mmap_parameters import MappedParameters
 from backupsync_worker.tensors.model_layout import ModelLayout
 from backupsync_worker.tensors.program_state import ProgramState
-from backupsync_worker.tensors.tensor_memory import fill, slot_view
-from backupsync_worker.tensors.transfer import BUFFER_BYTES, Region, download, small_buffer_bytes, upload
+from backupsync_worker.tensors.tensor_memory import fill, memory_of, slot_view
+from backupsync_worker.tensors.transfer import (
+    BUFFER_BYTES,
+    Region,
+    SmallSection,
+    download,
+    small_buffer_bytes,
+    upload,
+)
 
 _LARGE_BUFFER_BYTES = 1 << 20
 """The total size from which a model's buffers, such as BatchNorm statistics, are sent with a gradient only if
 they have changed."""
+_SMALL_SECTION_BYTES = 4 << 20
+"""The most bytes of buffers for which the device keeps a flat copy. That covers the BatchNorm statistics of
+any model, and larger buffers are few."""
 
 _log = logging.getLogger(__name__)
 
@@ -111,13 +122,14 @@ class FlatModel(ModelLayout):
         size = self.schema.section_bytes(slots)
         if not slots or (size >= _LARGE_BUFFER_BYTES and all(map(self._is_unchanged_buffer, slots))):
             return None
-        flat = torch.zeros(size, dtype=torch.uint8)
-        tensors = [(slot, self.tensors(slot)[0]) for slot in slots]
-        download(_regions((slot, self._marked_on_gpu(slot, tensor)) for slot, tensor in tensors), flat)
-        for slot, tensor in tensors:
-            if slot.entry.role != "buffer" and tensor.is_cpu:
-                self._mark_unchanged(slot, slot_view(flat, slot))
-        return _read_only(flat)
+        tensors = [self.tensors(slot)[0] for slot in slots]
+        if size > _SMALL_SECTION_BYTES:
+            flat = torch.zeros(size, dtype=torch.uint8)
+            download(_regions(zip(slots, map(self._marked, slots, tensors), strict=True)), flat)
+            return _read_only(flat)
+        self._outgoing = self._outgoing or SmallSection(slots, size, self.device)
+        self._outgoing.copy_from(list(map(self._marked, slots, tensors)))
+        return _read_only(self._outgoing.flat.to("cpu", copy=True))
 
     def _is_unchanged_buffer(self, slot: Slot) -> bool:
         if slot.entry.role != "buffer":
@@ -125,14 +137,11 @@ class FlatModel(ModelLayout):
         tensor = self.tensors(slot)[0]
         return torch.equal(tensor, self.clean[slot.entry.name].to(tensor.device))
 
-    def _marked_on_gpu(self, slot: Slot, tensor: Tensor) -> Tensor:
-        """Mark a copy of a parameter on its GPU, so that its loaded value need not reach the host too."""
-        if slot.entry.role == "buffer" or tensor.is_cpu:
+    def _marked(self, slot: Slot, tensor: Tensor) -> Tensor:
+        """Return a buffer as it is, or a copy of a parameter with NaN for each unchanged value."""
+        if slot.entry.role == "buffer":
             return tensor
-        return self._mark_unchanged(slot, tensor.detach().clone())
-
-    def _mark_unchanged(self, slot: Slot, value: Tensor) -> Tensor:
-        return value.masked_fill_(value == self.clean[slot.entry.name].to(value.device), float("nan"))
+        return tensor.detach().masked_fill(tensor == self.clean[slot.entry.name].to(tensor.device), math.nan)
 
     def load(self, section: Section, *chunks: Buffer) -> None:
         """Load a section's chunks, or raise ValueError if their total length is wrong.
@@ -235,6 +244,7 @@ class FlatModel(ModelLayout):
 
     def _arrange(self, schema: Schema) -> None:
         super()._arrange(schema)
+        self._outgoing: SmallSection | None = None
         self._received = torch.zeros(schema.section_bytes(schema.buffer_slots), dtype=torch.uint8)
         """The bytes of the buffers as last received. It is filled only for a model on the CPU."""
         self._received_views = {
@@ -256,14 +266,16 @@ class FlatModel(ModelLayout):
         self, section: Section, source: ChunkedArray[Bytes], tensors: list[tuple[Slot, Tensor]]
     ) -> None:
         """Copy `source` directly into contiguous CPU `tensors`, and keep a copy of any buffers."""
+        targets = []
         if section == "moving" and self._received_views:
-            fill(self._received.numpy(), source, len(source) - len(self._received))
+            targets.append((len(source) - len(self._received), memory_of(self._received)))
         buffers: list[tuple[Tensor, Tensor]] = []
         for slot, tensor in tensors:
             if (received := self._received_views.get(slot.entry.name)) is not None:
-                buffers.append((tensor, received))  # a NumPy view would prevent resizing it
+                buffers.append((tensor, received))
             else:
-                fill(bytes_of(tensor), source, slot.offset)
+                targets.append((slot.offset, memory_of(tensor)))
+        fill(source, targets)
         if buffers:
             torch._foreach_copy_([tensor for tensor, _ in buffers], [received for _, received in buffers])
 

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import pairwise
 from types import FrameType
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 
 import torch
 from torch import Tensor, nn
@@ -14,8 +14,8 @@ from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack,
 from backupsync.protocol.wire.chunked_array import ChunkedArray
 from backupsync.protocol.wire.schema import Slot
 from backupsync.runtime.patches import Patch
-from backupsync_worker.tensors.device import Bytes, bytes_of
-from backupsync_worker.tensors.tensor_memory import fill
+from backupsync_worker.tensors.device import Bytes
+from backupsync_worker.tensors.tensor_memory import fill, memory_of
 from backupsync_worker.tensors.transfer import Region, upload
 from backupsync_worker.tensors.write_detection import WriteDetector
 
@@ -215,11 +215,13 @@ class Bucket:
         self, parameters: Iterable[tuple[Slot, Tensor]], streams: dict[torch.device, torch.cuda.Stream]
     ) -> None:
         self._parameters = sorted(parameters, key=lambda pair: pair[0].offset)
+        self._large = [pair for pair in self._parameters if pair[0].size >= PART_BYTES]
         self._streams = streams
         self.size = sum(slot.size for slot, _ in self._parameters)
         """The bucket's size in bytes."""
         self._detector = WriteDetector({slot.entry.name: tensor for slot, tensor in self._parameters})
         self.parameters = [parameter for _, parameter in self._parameters]
+        self._gpus = {parameter.device for parameter in self.parameters} & streams.keys()
         self._missing_parts: dict[int, list[tuple[int, int]]] = {}
         """The byte ranges that `load_early` has left since `prepare`, by the offset of their parameter."""
         self._copies: list[torch.cuda.Event] = []
@@ -234,42 +236,45 @@ class Bucket:
         """Make the next `load` follow the kernels that were queued so far, which may read the old values."""
         self._in_use = False
         self._missing_parts.clear()
-        for device in {parameter.device for parameter in self.parameters} & self._streams.keys():
+        for device in self._gpus:
             self._streams[device].wait_stream(torch.cuda.current_stream(device))
 
     def load(self, source: ChunkedArray[Bytes]) -> None:
         """Copy the parameters from `source`. On a GPU, the copies are only started, and `use` waits."""
         self._in_use = False
-        regions = []
+        parts = []
         for slot, parameter in self._parameters:
-            if (missing := self._missing_parts.get(slot.offset)) is None:
-                regions.append(Region(parameter.data, slot.offset, parameter.dtype))
-            else:
-                regions += [_region_of(part, slot, parameter) for part in missing]
-        self._copy(source, regions)
+            missing = self._missing_parts.get(slot.offset, [(slot.offset, slot.offset + slot.size)])
+            parts += [_Part(slot, parameter, *part) for part in missing]
+        self._copy(source, parts)
 
     def load_early(self, source: ChunkedArray[Bytes], has_arrived: Callable[[int, int], bool]) -> None:
         """Copy the parts of large parameters that have arrived, which `load` then skips."""
-        for slot, parameter in self._parameters:
-            if slot.size < PART_BYTES or not parameter.is_contiguous():
-                continue
+        parts = []
+        for slot, parameter in self._large:
             if slot.offset not in self._missing_parts:
+                if not parameter.is_contiguous():
+                    continue
                 end = slot.offset + slot.size
                 self._missing_parts[slot.offset] = list(pairwise([*range(slot.offset, end, PART_BYTES), end]))
             missing = self._missing_parts[slot.offset]
             for part in [part for part in missing if has_arrived(*part)]:
                 missing.remove(part)
-                # One at a time, because `upload` would also stage the gaps between them.
-                self._copy(source, [_region_of(part, slot, parameter)])
+                parts.append(_Part(slot, parameter, *part))
+        if parts:
+            self._copy(source, parts)
 
-    def _copy(self, source: ChunkedArray[Bytes], all_regions: Iterable[Region]) -> None:
-        """Load regions of the parameters' `.data`, which leaves the version counters for autograd alone."""
+    def _copy(self, source: ChunkedArray[Bytes], parts: Iterable["_Part"]) -> None:
+        """Load the parts without changing the version counters that autograd checks."""
+        targets = []
         regions_by_device: dict[torch.device, list[Region]] = {}
-        for region in all_regions:
-            if region.tensor.is_cpu and region.tensor.is_contiguous():
-                fill(bytes_of(region.tensor), source, region.offset)
+        for part in parts:
+            slot, parameter, begin, end = part
+            if parameter.is_cpu and parameter.is_contiguous():
+                targets.append((begin, memory_of(parameter)[begin - slot.offset : end - slot.offset]))
             else:
-                regions_by_device.setdefault(region.tensor.device, []).append(region)
+                regions_by_device.setdefault(parameter.device, []).append(part.region())
+        fill(source, targets)
         for device, regions in regions_by_device.items():
             if (stream := self._streams.get(device)) is None:
                 upload(source, regions)
@@ -295,10 +300,20 @@ class Bucket:
         return bool(self._detector.written())
 
 
-def _region_of(part: tuple[int, int], slot: Slot, parameter: Tensor) -> Region:
-    begin, end = part
-    elements = slice((begin - slot.offset) // parameter.itemsize, (end - slot.offset) // parameter.itemsize)
-    return Region(parameter.data.view(-1)[elements], begin, parameter.dtype)
+class _Part(NamedTuple):
+    """The bytes [begin, end) of the flat section, all of which belong to `parameter`."""
+
+    slot: Slot
+    parameter: Tensor
+    begin: int
+    end: int
+
+    def region(self) -> Region:
+        values = self.parameter.data
+        if self.end - self.begin < self.slot.size:
+            first = (self.begin - self.slot.offset) // values.itemsize
+            values = values.view(-1)[first : first + (self.end - self.begin) // values.itemsize]
+        return Region(values, self.begin, values.dtype)
 
 
 def last_buckets(buckets: Sequence[Bucket]) -> dict[int, int]:

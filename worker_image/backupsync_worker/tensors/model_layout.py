@@ -35,7 +35,11 @@ class TensorRef:
 
     def tensors(self) -> list[Tensor]:
         """Return the tensor as its modules now hold it, or several if a tied buffer was reassigned."""
-        tensors = [getattr(module, name) for module, name in self.owners]
+        tensors: list[Any] = []
+        for module, name in self.owners:
+            # `getattr` alone is five times slower, as it first fails and then calls `Module.__getattr__`.
+            table = module._buffers if self.role == "buffer" else module._parameters
+            tensors.append(table[name] if name in table else getattr(module, name))
         return tensors if len(tensors) == 1 else list({id(tensor): tensor for tensor in tensors}.values())
 
     def entry(self) -> TensorEntry:

@@ -2,10 +2,13 @@
 
 import ctypes
 import hashlib
+import math
+import os
 from collections import defaultdict
-from collections.abc import Callable, Mapping
-from functools import cache
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, lru_cache
+from typing import Final, TypeVar
 
 import numpy as np
 import torch
@@ -13,6 +16,7 @@ from torch import Tensor
 
 from backupsync.protocol.wire.chunked_array import ChunkedArray
 from backupsync.protocol.wire.schema import Slot
+from backupsync.runtime.cgroup import cpu_limit
 from backupsync_worker.tensors.device import DTYPES, Bytes, bytes_of
 
 _UNSHARED_USE_COUNT: Final = 2
@@ -23,12 +27,70 @@ _PIECES: Final = 64
 """On a GPU, it multiplies at most this fraction of its tensors at once, to need little extra memory."""
 _PIECE_ROWS: Final = 512
 """Nor does it multiply more rows than these, whose 16 MiB keep a GPU busy."""
+_KEPT_VIEWS: Final = 1 << 14
+"""More than a large model has parameters."""
+_MAX_THREADS: Final = 4
+"""A thread copies 3 to 10 GB/s, so four keep up with a link of 100 Gbit."""
+_THREAD_BYTES: Final = 1 << 20
+"""The least work for a thread. Handing it over takes about a quarter of the time of copying it."""
+
+T = TypeVar("T")
+_Pieces = Iterator[tuple[Bytes, Bytes]]
+
+_executor: Final = ThreadPoolExecutor(_MAX_THREADS - 1, "backupsync-loading")
 
 
-def fill(target: Bytes, source: ChunkedArray[Bytes], begin: int) -> None:
-    """Fill `target` with the bytes of `source` from `begin` on."""
-    for start, stop, part in source.between(begin, begin + len(target)):
-        target[start - begin : stop - begin] = part
+def memory_of(tensor: Tensor) -> Bytes:
+    """Like `bytes_of`, but much faster. The result is valid only while the tensor keeps its memory."""
+    address = tensor.data_ptr()
+    return _memory_at(address, tensor.nbytes) if address else bytes_of(tensor)
+
+
+@lru_cache(maxsize=_KEPT_VIEWS)
+def _memory_at(address: int, size: int) -> Bytes:
+    """View any memory. Unlike a tensor's own array, this neither counts as a view nor prevents resizing."""
+    return np.frombuffer((ctypes.c_char * size).from_address(address), np.uint8)
+
+
+def fill(source: ChunkedArray[Bytes], targets: Iterable[tuple[int, Bytes]]) -> None:
+    """Fill each target with the bytes of `source` from its offset on."""
+    _in_threads(_copy_pieces, source, targets)
+
+
+def _copy_pieces(pieces: _Pieces) -> None:
+    for target, part in pieces:
+        target[:] = part
+
+
+def _are_equal(pieces: _Pieces) -> bool:
+    compare = _load_memcmp()  # NumPy would allocate a result array
+    return all(compare(first.ctypes.data, second.ctypes.data, len(first)) == 0 for first, second in pieces)
+
+
+def _in_threads(
+    work: Callable[[_Pieces], T], source: ChunkedArray[Bytes], targets: Iterable[tuple[int, Bytes]]
+) -> list[T]:
+    """Pair the targets' pieces with those of `source`, and let this thread and others `work` through them."""
+    pieces = []
+    size = 0
+    for offset, target in targets:
+        size += len(target)
+        for start, stop, part in source.between(offset, offset + len(target)):
+            pieces.append((target[start - offset : stop - offset], part))
+    remaining = iter(pieces)
+    threads = min(_thread_limit(), len(pieces), size // _THREAD_BYTES)
+    helpers = [_executor.submit(work, remaining) for _ in range(threads - 1)]
+    try:
+        own_result = work(remaining)
+    finally:
+        # Never wait for a thread to begin: it may have no CPU, and a forked process does not have it.
+        results = [helper.result() for helper in helpers if not helper.cancel()]
+    return [own_result, *results]
+
+
+@cache
+def _thread_limit() -> int:
+    return math.ceil(min(_MAX_THREADS, cpu_limit(), os.cpu_count() or 1))
 
 
 @torch.no_grad()
@@ -57,17 +119,14 @@ def slot_view(flat: Tensor, slot: Slot) -> Tensor:
 def read_slot(source: ChunkedArray[Bytes], slot: Slot) -> Tensor:
     """Return a copy of one tensor from received bytes; `slot` has its offset, dtype and shape."""
     flat = torch.empty(slot.size, dtype=torch.uint8)
-    fill(flat.numpy(), source, slot.offset)
+    fill(source, [(slot.offset, flat.numpy())])
     return flat.view(DTYPES[slot.entry.dtype]).view(slot.entry.shape)
 
 
 def equals_slot(source: ChunkedArray[Bytes], slot: Slot, tensor: Tensor) -> bool:
     """Whether `tensor` is bit-identical to the bytes of `source` at the offset and size in `slot`."""
-    tensor_bytes = bytes_of(tensor.detach().cpu().contiguous())
-    return all(
-        _memcmp(tensor_bytes[start - slot.offset : stop - slot.offset], part)
-        for start, stop, part in source.between(slot.offset, slot.offset + slot.size)
-    )
+    on_host = tensor.detach().cpu().contiguous()
+    return all(_in_threads(_are_equal, source, [(slot.offset, bytes_of(on_host)[: slot.size])]))
 
 
 def fingerprints(tensors: Mapping[str, Tensor]) -> dict[str, int]:
@@ -135,11 +194,6 @@ def _load_memcmp() -> Callable[[int, int, int], int]:
     compare = ctypes.CDLL(None).memcmp
     compare.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
     return compare
-
-
-def _memcmp(first: Bytes, second: Bytes) -> bool:
-    """Whether two equally long byte arrays are equal, by `memcmp`; NumPy would allocate a result array."""
-    return _load_memcmp()(first.ctypes.data, second.ctypes.data, len(first)) == 0
 
 
 def owns_storage(tensor: Tensor, others: int = 0) -> bool:

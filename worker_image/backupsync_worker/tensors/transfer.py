@@ -13,13 +13,15 @@ import torch
 from torch import Tensor
 
 from backupsync.protocol.wire.chunked_array import ChunkedArray
-from backupsync.protocol.wire.schema import ALIGNMENT
-from backupsync_worker.tensors.device import Bytes, copy_memory, is_plain
-from backupsync_worker.tensors.tensor_memory import fill
+from backupsync.protocol.wire.schema import ALIGNMENT, Slot
+from backupsync_worker.tensors.device import Bytes
+from backupsync_worker.tensors.tensor_memory import fill, slot_view
 
 BUFFER_BYTES: Final = (1 << 24) - ALIGNMENT
 """The size of a pinned staging buffer for copies to and from a GPU. It is just below a power of two, because
 torch rounds pinned memory up to one, and aligning a buffer's start can make it longer."""
+_LARGEST_GAP: Final = 1 << 20
+"""The most unneeded bytes between two tensors in a buffer. A larger gap costs more than another buffer."""
 _SMALLEST_BUFFER: Final = 1 << 16
 _BUFFERS_IN_FLIGHT: Final = 8
 """How many pinned staging buffers of the full size may have pending copies to a GPU, which bounds the pinned
@@ -68,29 +70,37 @@ def download(regions: Iterable[Region], flat: Tensor, buffer_bytes: int = BUFFER
     """Copy the tensors of `regions` into `flat`, a 1-D byte array on the CPU, and wait until that is done."""
     for on_cpu, run in groupby(regions, lambda region: region.tensor.is_cpu):
         if on_cpu:
-            _download_from_cpu(run, flat)
-            continue
-        for group in _groups(run, buffer_bytes):
-            _download_group(group, flat)
+            for region in run:
+                region.view(flat).copy_(region.tensor.detach())
+        else:
+            for group in _groups(run, buffer_bytes):
+                _download_group(group, flat)
 
 
-def _download_from_cpu(regions: Iterable[Region], flat: Tensor) -> None:
-    """Copy by address where possible, because a view of `flat` costs more than copying a small tensor."""
-    address = flat.data_ptr()
-    length = flat.nbytes
-    for region in regions:
-        tensor, offset, dtype = region
-        if is_plain(tensor) and tensor.dtype is dtype and offset < offset + tensor.nbytes <= length:
-            copy_memory(address + offset, tensor.data_ptr(), tensor.nbytes)
-        elif tensor.numel():
-            region.view(flat).copy_(tensor.detach())
+class SmallSection:
+    """Keeps a flat array on `device` with a view for each slot, since views cost more than small copies."""
+
+    def __init__(self, slots: Sequence[Slot], size: int, device: torch.device) -> None:
+        self.flat = torch.zeros(size, dtype=torch.uint8, device=device)
+        self._views = [slot_view(self.flat, slot) for slot in slots]
+        self._indices_by_dtype = defaultdict[str, list[int]](list)
+        for index, slot in enumerate(slots):
+            self._indices_by_dtype[slot.entry.dtype].append(index)
+
+    @torch.no_grad()
+    def copy_from(self, tensors: Sequence[Tensor]) -> None:
+        """Copy the slots' tensors with one kernel for each dtype."""
+        for indices in self._indices_by_dtype.values():
+            torch._foreach_copy_(
+                [self._views[index] for index in indices], [tensors[index] for index in indices]
+            )
 
 
 def _upload_group(source: ChunkedArray[Bytes], group: Sequence[Region]) -> None:
     start, end = _span(group)
     device = group[0].tensor.device
     staged = torch.empty(end - start, dtype=torch.uint8, pin_memory=device.type == "cuda")
-    fill(staged.numpy(), source, start)
+    fill(source, [(start, staged.numpy())])
     buffer = staged.to(device, non_blocking=True)
     for alike in _by_kind(group):
         torch._foreach_copy_([region.tensor for region in alike], _views(alike, buffer, start))
@@ -137,7 +147,7 @@ def _groups(regions: Iterable[Region], limit: int) -> Iterator[list[Region]]:
     for piece in (piece for region in regions for piece in _pieces(region, limit)):
         if group and not (
             piece.tensor.device == group[0].tensor.device
-            and piece.offset >= group[-1].end
+            and 0 <= piece.offset - group[-1].end <= _LARGEST_GAP
             and piece.end - group[0].offset <= limit
         ):
             yield group
