@@ -5,7 +5,7 @@ It does no I/O. Messages that are repeated, out of order or from another epoch a
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, Literal
+from typing import Literal
 
 from backupsync.protocol.wire.chunked_array import ChunkedArray
 from backupsync.protocol.wire.frames import Buffer
@@ -29,11 +29,6 @@ from backupsync.protocol.wire.schema import Schema
 from backupsync_worker.connection.sections import AGGREGATOR, ArrivingSection, Section
 
 SectionName = Literal["moving", "frozen", "ema"]
-_LAYOUTS: Final[dict[SectionName, Literal["moving", "frozen"]]] = {
-    "moving": "moving",
-    "frozen": "frozen",
-    "ema": "moving",
-}
 
 
 class Inbox:
@@ -68,7 +63,7 @@ class Inbox:
     def _expect(self, moving_bytes: int, frozen_bytes: int) -> None:
         self.ordered = False
         """Whether the senders were told to send the parameters in their order of use."""
-        self._sections = {
+        self._sections: dict[SectionName, Section] = {
             "moving": Section(moving_bytes),
             "frozen": Section(frozen_bytes),
             "ema": Section(moving_bytes),
@@ -251,7 +246,8 @@ class ShardedInbox(Inbox):
         buffer_bytes = schema.section_bytes(schema.buffer_slots)
         self._has_buffers = buffer_bytes > 0
         self._expect(buffer_bytes, schema.section_bytes(schema.frozen))
-        for name, layout in _LAYOUTS.items():
+        for name in self._sections:
+            layout: Literal["moving", "frozen"] = "frozen" if name == "frozen" else "moving"
             sizes = {index: self.partition.section_bytes(index, layout) for index in range(count)}
             self._parts[name] = {index: Section(size) for index, size in sizes.items() if size}
             self._search_order[name] = deque(self._parts[name].values())

@@ -53,12 +53,12 @@ class ChangeTracker:
         """`steps` means that workers take local steps, and so send changes of trainable parameters anyway."""
         self._has_local_steps = steps
         self._owner = weakref.ref(flat)
-        self._watched = WatchedParameters()
+        self.watched = WatchedParameters()
         self.local = LocalParameters(flat.local)
         self._unregistered = UnregisteredParameterCheck()
         self._state = state
         self._parameters = dict(flat.model.named_parameters())
-        self._post_push = PostPushWrites(self._watched)
+        self._post_push = PostPushWrites(self.watched)
         self.custom_loop = False
         """Whether the program has its own loop, and so may write to the model after a push."""
         self._absent: tuple[int, ...] = ()
@@ -95,21 +95,15 @@ class ChangeTracker:
             if entry.role in ("frozen", "written") and entry.dtype in FLOATING
         }
         trainable = [slot for slot in flat.schema.moving if slot.entry.role == "trainable"]
-        self._watched.watch("moving", [(slot, flat.parameter(slot.entry.name)) for slot in trainable])
-        self._watched.watch(
-            "frozen", [(slot, flat.parameter(slot.entry.name)) for slot in flat.schema.frozen]
-        )
+        self.watched.watch("moving", [(slot, flat.parameter(slot.entry.name)) for slot in trainable])
+        self.watched.watch("frozen", [(slot, flat.parameter(slot.entry.name)) for slot in flat.schema.frozen])
 
     def on_load(self, section: Section, source: ChunkedArray[Bytes]) -> None:
         """Watch a section that was just loaded. `source` must stay unchanged until the mini-batch ends."""
         if section == "frozen" or not self._has_local_steps:
-            self._watched.load(section, source)
+            self.watched.load(section, source)
         if section == "moving":
             self._post_push.restore(self._flat)
-
-    def on_late_load(self, *, written: bool) -> None:
-        """Restart watching once all parameters have arrived during a forward pass, which may have written."""
-        self._watched.complete_load(written=written)
 
     def before_backward(self, loss: Tensor, *, first: bool) -> None:
         """Start training newly unfrozen parameters, and refuse a loss that trains one outside the model."""
@@ -117,7 +111,7 @@ class ChangeTracker:
             self._unregistered.check(loss, self._flat.model.parameters(), self.notice)
         if any(map(_NEEDS_GRADIENT, self._untrained.values())):
             unfrozen = [name for name, parameter in self._untrained.items() if parameter.requires_grad]
-            if written := self._watched.compare("frozen"):  # before they stop being watched
+            if written := self.watched.compare("frozen"):  # before they stop being watched
                 self._synchronize(written)
             _log.info("these parameters were unfrozen and are trained from now on: %s", _abbreviate(unfrozen))
             self._update_schema({name: self._entry(name, "trainable") for name in unfrozen})
@@ -129,7 +123,7 @@ class ChangeTracker:
         replaced.
         """
         absent_changed = absent is not None and absent != self._absent
-        if not (self._watched.thorough or self._replaced or self._registered or absent_changed):
+        if not (self.watched.thorough or self._replaced or self._registered or absent_changed):
             return
         if self._registered:
             self._modules = {id(module) for module in self._flat.model.modules()}
@@ -152,23 +146,23 @@ class ChangeTracker:
 
     def settle(self, absent: tuple[int, ...]) -> None:
         """After a gradient, find the tensors that were written or reshaped, and share them from now on."""
-        thorough = self._watched.thorough
+        thorough = self.watched.thorough
         self.local.check(thorough=thorough)
         if self._absent != absent or self._registered:
             self.check_new_parameters(absent)
             self._absent = absent
-        self._share(self._watched.settle(), thorough=thorough)
+        self._share(self.watched.settle(), thorough=thorough)
         self.merge()
         if self.custom_loop:
             if self._has_local_steps:
-                self._watched.detectors["moving"].snapshot()
+                self.watched.detectors["moving"].snapshot()
             self._post_push.snapshot(self._flat, thorough=thorough)
 
     def share_early(self, *, is_loaded: bool) -> None:
         """Like `settle`, but before forward. Unless `is_loaded`, trainable parameters are still arriving."""
         self.check_new_parameters()
-        written = self._watched.find_written(("frozen", "moving") if is_loaded else ("frozen",))
-        self._share(written, thorough=self._watched.thorough)
+        written = self.watched.find_written(("frozen", "moving") if is_loaded else ("frozen",))
+        self._share(written, thorough=self.watched.thorough)
 
     def _share(self, written: dict[str, Tensor], *, thorough: bool) -> None:
         """Add the `written` parameters and all other changes to what is sent with the gradient."""
@@ -180,10 +174,6 @@ class ChangeTracker:
             _log.info("the program changes this state, so all workers share it: %s", _abbreviate(names))
             self._update_schema({entry.name: entry for entry in added})
         self._state.write()
-
-    def frozen_is_intact(self) -> bool:
-        """Whether the model's frozen parameters on GPUs are unchanged since they were loaded, by checksum."""
-        return self._watched.frozen_is_intact()
 
     def follow(self, schema: Schema) -> None:
         """Adopt the tensor layout of another process of this worker, such as one that unfroze a tensor."""

@@ -5,7 +5,7 @@ import ctypes
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from itertools import islice
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -127,9 +127,7 @@ def bytes_of(tensor: Tensor) -> Bytes:
     """Return the memory of a contiguous CPU tensor as a NumPy array of bytes, without a copy."""
     flat = tensor.detach().view(-1)
     if flat.numel() == 1:
-        flat = flat.as_strided(
-            (1,), (1,)
-        )  # it is contiguous with any stride, but only 1 can change the dtype
+        flat = flat.as_strided((1,), (1,))  # any stride is contiguous, but only 1 can change the dtype
     return flat.view(torch.uint8).numpy()
 
 
@@ -145,18 +143,6 @@ def _copy_memory(target: int, source: int, size: int) -> None:
         return
     for offset in range(0, size, step):
         ctypes.memmove(target + offset, source + offset, min(step, size - offset))
-
-
-class PendingCopy(Protocol):
-    """A pending copy, with the interface of `torch.cuda.Event`."""
-
-    def query(self) -> bool:
-        """Whether the copy has finished."""
-        ...
-
-    def synchronize(self) -> None:
-        """Wait for the copy to finish."""
-        ...
 
 
 def copy_on_host(target: Tensor, source: Tensor) -> None:
@@ -184,7 +170,7 @@ class CudaCopier:
         self._producers.add(torch.cuda.current_stream(self._device))
 
     @contextmanager
-    def copying(self) -> Iterator[PendingCopy]:
+    def copying(self) -> Iterator[torch.cuda.Event]:
         """Run the block on the copy stream, after those of `note_gradient`. The event marks its end."""
         while self._producers:
             self._stream.wait_stream(self._producers.pop())

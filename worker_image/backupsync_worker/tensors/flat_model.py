@@ -101,11 +101,11 @@ class FlatModel(ModelLayout):
 
     def moving(self) -> memoryview:
         """Return a flat copy of the tensors that are sent with every update: all but the frozen ones."""
-        return _read_only(self._read(self.schema.moving))
+        return self._read(self.schema.moving)
 
     def frozen(self) -> memoryview:
         """Return a flat copy of the frozen parameters, which are sent only once."""
-        return _read_only(self._read(self.schema.frozen, self._buffer_bytes("frozen")))
+        return self._read(self.schema.frozen, self._buffer_bytes("frozen"))
 
     def synchronize(self) -> None:
         """Wait until every GPU that holds a trainable parameter has finished its work."""
@@ -279,10 +279,10 @@ class FlatModel(ModelLayout):
         if buffers:
             torch._foreach_copy_([tensor for tensor, _ in buffers], [received for _, received in buffers])
 
-    def _read(self, slots: tuple[Slot, ...], buffer_bytes: int = BUFFER_BYTES) -> Tensor:
+    def _read(self, slots: tuple[Slot, ...], buffer_bytes: int = BUFFER_BYTES) -> memoryview:
         flat = torch.zeros(self.schema.section_bytes(slots), dtype=torch.uint8)
         download(_regions((slot, self.tensors(slot)[0]) for slot in slots), flat, buffer_bytes)
-        return flat
+        return _read_only(flat)
 
     def _buffer_bytes(self, section: Section) -> int:
         frozen = self.schema.section_bytes(self.schema.frozen)

@@ -10,7 +10,6 @@ The views passed to `on_chunk` keep their memory alive, so they can be sent with
 reused once its last view is gone, because new memory costs a page fault every 4 KiB.
 """
 
-import functools
 import math
 import time
 import weakref
@@ -18,6 +17,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import compress, groupby
 from mmap import mmap
 from typing import Any, Final
@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from backupsync.errors import ProgramError
 from backupsync.protocol.wire.chunked_array import ChunkedArray
 from backupsync.protocol.wire.schema import ITEM_BYTES, GradientSlot, gradient_runs, shared_ranges
-from backupsync_worker.tensors.device import DTYPES, Bytes, CudaCopier, PendingCopy, bytes_of, copy_on_host
+from backupsync_worker.tensors.device import DTYPES, CudaCopier, bytes_of, copy_on_host
 from backupsync_worker.tensors.gradient_narrowing import Narrowing, narrow_on_gpu
 from backupsync_worker.tensors.tensor_memory import owns_storage
 
@@ -176,7 +176,12 @@ class GradientPush:
         self._norms.zero_()
 
     def _hook(self, index: int) -> Any:
-        return _hook(self._parameters[index], functools.partial(self._accumulated, index))
+        parameter = self._parameters[index]
+        requires_grad = parameter.requires_grad
+        parameter.requires_grad_(True)  # torch refuses a hook on a frozen parameter
+        handle = parameter.register_post_accumulate_grad_hook(partial(self._accumulated, index))  # type: ignore[no-untyped-call]
+        parameter.requires_grad_(requires_grad)
+        return handle
 
     def _move_hooks_last(self) -> None:
         """Re-register the hooks that collect gradients if needed, so that they run after the user's hooks."""
@@ -251,7 +256,7 @@ class GradientPush:
             flat = self._free.pop()
         except IndexError:
             flat = _Flat(torch.empty(self._elements, dtype=self._dtype, pin_memory=self._on_gpu), self._slots)
-        array = flat.array()
+        array = flat.whole.view(torch.uint8).numpy()
         # Every view and slice references `array`, so the memory is unused once it is collected.
         weakref.finalize(array, self._free.append, flat).atexit = False
         self._flat = flat.whole
@@ -424,7 +429,7 @@ class GradientPush:
             payload, send = self.encode(begin, values[begin - first :][: size // self._item_bytes])
             host = torch.empty(len(payload), dtype=torch.uint8, pin_memory=True)
             host.copy_(payload, non_blocking=True)
-            bucket.encoded.append(functools.partial(send, host.numpy().data))
+            bucket.encoded.append(partial(send, host.numpy().data))
 
     def _narrow_on_gpu(self, bucket: "_Bucket", values: Tensor) -> bool:
         """Narrow a bucket's `values` and start copying them; return False if no piece is worth a test."""
@@ -488,26 +493,12 @@ class GradientPush:
         return math.hypot(*self._host_norms.tolist())
 
 
-def _hook(parameter: nn.Parameter, call: Callable[[Tensor], None]) -> Any:
-    """Register `call` as a post-accumulate-grad hook, even on a frozen parameter, and return its handle."""
-    requires_grad = parameter.requires_grad
-    parameter.requires_grad_(True)
-    try:
-        return parameter.register_post_accumulate_grad_hook(call)  # type: ignore[no-untyped-call]
-    finally:
-        parameter.requires_grad_(requires_grad)
-
-
 class _Flat:
     """One flat array for the gradients of all parameters, with a view of it for each."""
 
     def __init__(self, whole: Tensor, slots: Sequence[GradientSlot]) -> None:
         self.whole = whole
         self.places = [whole[s.offset : s.offset + s.size].view(s.entry.shape) for s in slots]
-
-    def array(self) -> Bytes:
-        """Return a new NumPy view of the flat gradient's bytes. The view lives while a slice of it does."""
-        return self.whole.view(torch.uint8).numpy()
 
 
 @dataclass(slots=True)
@@ -521,7 +512,7 @@ class _Bucket:
     """The number of the bucket's parameters whose gradient backward has not finished yet."""
     in_place: memoryview | None = None
     """The gradient's own memory, if the bucket has a single one that is sent without a copy."""
-    copies: list[PendingCopy] = field(default_factory=list)
+    copies: list[torch.cuda.Event] = field(default_factory=list)
     """The unfinished copies of this bucket's gradients from a GPU to the host."""
     on_gpu: dict[int, Tensor] = field(default_factory=dict)
     """The bucket's gradients on a GPU, by parameter index. They are kept alive here until their copy to the

@@ -4,6 +4,7 @@ A Program's mini-batch is then computed again, because compiled models and fused
 have saved during backward. A script cannot repeat its forward pass, so only its backward pass is repeated.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
@@ -11,6 +12,8 @@ from typing import Any, Final, NoReturn
 
 import torch
 from torch import Tensor, nn
+
+from backupsync_worker.tensors.model_checks import graph_nodes
 
 SCALES: Final = (2.0**15, 2.0**10, 2.0**5, 1.0)
 """The loss scales to try. They are powers of two, which scale exactly."""
@@ -109,7 +112,7 @@ def backward_scaled(
         may_repeat = scale != scales[-1]
         backward(wide * scale, may_repeat)
         gradients = [p.grad for p in parameters if p.grad is not None and p.numel()]
-        finite = _all_finite(gradients)
+        finite = bool(nn.utils.get_total_norm(gradients, math.inf).isfinite())  # one wait for the GPU
         if finite:
             break
     with torch.no_grad():
@@ -121,21 +124,10 @@ def backward_scaled(
     return scale if finite else None
 
 
-def _all_finite(gradients: Sequence[Tensor]) -> bool:
-    """Whether all gradients are free of NaN and infinity. It waits for the GPU only once."""
-    return bool(nn.utils.get_total_norm(gradients, float("inf")).isfinite())
-
-
 def free_graph(loss: Tensor) -> None:
     """Free a retained graph's activations, since the program may hold the loss through its next forward."""
-    waiting: list[Any] = [loss.grad_fn]
-    seen: set[Any] = {None}
-    while waiting:
-        node = waiting.pop()
-        if node not in seen:
-            seen.add(node)
-            waiting += [following for following, _ in node.next_functions]
-            _free_saved_tensors(node)
+    for node in graph_nodes(loss):
+        _free_saved_tensors(node)
     if not loss.is_leaf and not loss._is_view():
         loss.detach_()
 

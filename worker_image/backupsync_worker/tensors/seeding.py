@@ -137,20 +137,20 @@ def fork_rng() -> Iterator[None]:
     In the block, a generator with a seed of its own continues from that seed, even in the middle of a step.
     """
     python = random.getstate()
-    numpy = numpy_generator()
+    numpy = np.random.get_bit_generator()
     cpu = torch.get_rng_state()
     cuda = torch.cuda.get_rng_state_all() if _cuda_in_use() else []
     restore_kept = KEPT_GENERATORS.save()
     KEPT_GENERATORS.seeded.move_back()
     # Swapping NumPy's generator is ten times faster than saving and restoring its state.
     scratch = _scratch.pop() if _scratch else np.random.MT19937(0)
-    set_numpy_generator(scratch)
+    np.random.set_bit_generator(scratch)
     try:
         yield
     finally:
         restore_kept()
         random.setstate(python)
-        set_numpy_generator(numpy)
+        np.random.set_bit_generator(numpy)
         _scratch.append(scratch)
         torch.set_rng_state(cpu)
         if cuda:
@@ -209,13 +209,3 @@ def _cuda_available() -> bool:
 
 def _cuda_in_use() -> bool:
     return _cuda_available() and bool(torch.cuda.is_initialized())  # type: ignore[no-untyped-call]
-
-
-def numpy_generator() -> Any:
-    """Return the bit generator behind NumPy's global functions."""
-    return np.random.get_bit_generator()
-
-
-def set_numpy_generator(generator: Any) -> None:
-    """Replace the bit generator behind NumPy's global functions."""
-    np.random.set_bit_generator(generator)

@@ -383,7 +383,7 @@ class ForwardOverlap:
         if not self._load(len(plan.buckets)):
             self._load_missing()
         written = bool(plan.detector.written()) or any(bucket.was_written() for bucket in plan.buckets)
-        self._changes.on_late_load(written=written)
+        self._changes.watched.complete_load(written=written)
         self._arriving = None
         self._member.inbox.overlaps = None
 

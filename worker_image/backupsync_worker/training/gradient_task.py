@@ -2,8 +2,8 @@
 
 import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from itertools import accumulate, pairwise
 from typing import Any
@@ -244,20 +244,18 @@ class GradientTask:
 
     def await_parameters(self, arrived: Callable[[], bool]) -> bool:
         """Receive until `arrived()`, outside the compute time. Return False if the task was given up."""
-
-        def receive() -> bool:
+        if self.has_ended:
+            return False
+        began = time.monotonic()
+        with self.guarded():
             self._member.poll()
             while not arrived():
                 if self._member.inbox.leave is not None:
                     raise Abandon
                 self._member.wait(1.0)
                 self._member.poll()
-            return True
-
-        began = time.monotonic()
-        has_parameters = not self.has_ended and self._guarded(receive)
         self.watch.began += time.monotonic() - began
-        return has_parameters
+        return not self.has_ended
 
     def begin(self, flat: FlatModel) -> None:
         """Seed the generators and set up the accumulation, before the first forward pass."""
@@ -270,15 +268,6 @@ class GradientTask:
         flat.gradient.on_narrowed = None if self._packs else self._send_narrowed
         self._accumulation = self._create_accumulation(flat)
         self._member.enter("compute")
-
-    def before_forward(self, work: Callable[[], None]) -> None:
-        """Run `work`, which prepares the first forward pass. A lost connection only ends the task."""
-
-        def run() -> bool:
-            work()
-            return True
-
-        self._guarded(run)
 
     def reseed(self) -> None:
         """Seed the random generators for the current mini-batch again."""
@@ -336,11 +325,10 @@ class GradientTask:
 
     def push(
         self, loss: Tensor | None, weight: float | None, logged: LoggedValues, *, done_with_parameters: bool
-    ) -> bool:
+    ) -> None:
         """Run backward on one micro-batch's loss; after the last, send the gradient and `logged` values.
 
-        Returns whether the complete gradient was sent. `done_with_parameters` means that the program does not
-        read the parameters afterwards, so the aggregator may update them in shared memory.
+        With `done_with_parameters`, the aggregator may then update the parameters in shared memory.
         """
         examples, _ = self._micro_batch(self._pushed)
         self._logged = logged
@@ -355,21 +343,14 @@ class GradientTask:
             logged.pushed(weight)
         if self.is_share and weight is None:  # a stream's number of examples is known only at the end
             weight = examples
-        return self._guarded(lambda: self._push(loss, weight, done_with_parameters))
+        with self.guarded():
+            self._push(loss, weight, done_with_parameters)
 
-    def is_needed(self) -> bool:
-        """Handle messages, and abandon the task and return False if its gradient is no longer needed."""
-
-        def check() -> bool:
-            self.check()
-            return True
-
-        return self._guarded(check)
-
-    def _guarded(self, work: Callable[[], bool]) -> bool:
-        """Run `work`, or end the task and return False if it is late, stopped or disconnected."""
+    @contextmanager
+    def guarded(self) -> Iterator[None]:
+        """End the task if the block raises. It is no error to be late, stopped or disconnected."""
         try:
-            return work()
+            yield
         except Abandon:
             self.abandon()
         except Stopped:
@@ -382,9 +363,8 @@ class GradientTask:
             self.phase = TaskPhase.FAILED
             self.error = error
             raise
-        return False
 
-    def _push(self, loss: Tensor | None, weight: float | None, done_with_parameters: bool) -> bool:
+    def _push(self, loss: Tensor | None, weight: float | None, done_with_parameters: bool) -> None:
         assert self._accumulation is not None, "the gradient computation was used before begin() was called"
         self._restore_gradients()
         self._pushed += 1
@@ -392,7 +372,7 @@ class GradientTask:
         self._has_loss = self._has_loss or loss is not None
         if self.is_share and self._pushed == self.count and not self._has_loss:
             self.leave_out(SKIPPED_BATCH)  # so that the aggregator finds the mini-batch, and replaces it
-            return False
+            return
         if self.estimate is not None and self.estimate.is_due(self._pushed, self.count):
             self._announce_finish(self.estimate)
         if last:
@@ -400,17 +380,16 @@ class GradientTask:
         self._backward(loss, weight, last=last)
         if not last:
             self._stash_gradients()
-            return False
+            return
         self._delay_after_backward()
         if self._accumulation.is_empty:
             self.leave_out(SKIPPED_BATCH)
-            return False
+            return
         computed = self._accumulation.finish()
         if self.estimate is not None and not self.watch.injected:
             self.estimate.finished(self.watch.compute)
         self._member.enter("push")
         self._commit(computed, done_with_parameters)
-        return True
 
     def _micro_batch(self, index: int) -> tuple[int, float]:
         """Return the number of examples in a micro-batch, and their fraction of its mini-batch."""
@@ -569,11 +548,10 @@ class GradientTask:
         self._stashed = []
 
     def _weight(self) -> float | UnsetType:
-        if self._weights is None and self._accumulation and self._accumulation.has_left_out:
-            return float(self._accumulation.kept)
-        if self._weights is None:
-            return UNSET
-        return self._weights.total
+        if self._weights is not None:
+            return self._weights.total
+        assert self._accumulation is not None
+        return float(self._accumulation.kept) if self._accumulation.has_left_out else UNSET
 
     def abandon(self) -> None:
         """Discard the unfinished gradient, and tell the aggregator unless the worker is leaving anyway."""

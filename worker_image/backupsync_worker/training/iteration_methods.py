@@ -1,7 +1,6 @@
 """Runs the methods of a program that precede a gradient: `before_iteration` and `schedule`."""
 
 from contextlib import nullcontext
-from functools import partial
 from typing import Any
 
 from backupsync.errors import ProgramError
@@ -40,18 +39,16 @@ class IterationMethods:
         if self._before_iteration is None and self._schedule is None:
             return
         self.running_for = task.assign
+        step = Step(task.assign.iteration, task.assign.progress)
         try:
-            task.before_forward(partial(self._call, task, overlap))
+            with task.guarded():
+                if self._before_iteration is not None:
+                    self._before_iteration.prepare(task, step, overlap)
+                if self._schedule is not None:
+                    with nullcontext() if overlap is None else overlap.guard_reading():
+                        task.scheduled = self._schedule.values(step)
         finally:
             self.running_for = None
-
-    def _call(self, task: GradientTask, overlap: ForwardOverlap | None) -> None:
-        step = Step(task.assign.iteration, task.assign.progress)
-        if self._before_iteration is not None:
-            self._before_iteration.prepare(task, step, overlap)
-        if self._schedule is not None:
-            with nullcontext() if overlap is None else overlap.guard_reading():
-                task.scheduled = self._schedule.values(step)
 
 
 def _refuse_async(spec: JobSpec, method: str, alternative: str) -> None:

@@ -40,7 +40,7 @@ class LocalStepsTask(GradientTask):
         """Move only the next micro-batch to the device, since those of all local steps may not fit."""
         return to_device(super().take(), self._flat.device, self._training.loader.pin_memory)
 
-    def _push(self, loss: Tensor | None, weight: float | None, done_with_parameters: bool) -> bool:
+    def _push(self, loss: Tensor | None, weight: float | None, done_with_parameters: bool) -> None:
         assert self._accumulation is not None, "the gradient computation was used before begin() was called"
         self._restore_gradients()
         self._pushed += 1
@@ -49,15 +49,15 @@ class LocalStepsTask(GradientTask):
         self._backward(loss, weight, last=ends_local_step)
         if not ends_local_step:
             self._stash_gradients()
-            return False
+            return
         finite = self._step()
         if finite and not last:
-            return False
+            return
         if not finite and self._optimizer_state is not None:
             self._optimizer_state.current.clear()  # bad momentum would spoil the next ticket too
         if not self._accumulation.kept:
             self.leave_out(SKIPPED_BATCH)
-            return False
+            return
         self._delay_before_backward()
         self._delay_after_backward()
         self._optimizer.store_difference()
@@ -65,7 +65,6 @@ class LocalStepsTask(GradientTask):
         mean_loss = self._mean_loss() if finite else math.nan
         self._member.enter("push")
         self._commit(replace(computed, loss=mean_loss), done_with_parameters)
-        return True
 
     def _mean_loss(self) -> float:
         return math.fsum(loss * weight for loss, weight in self._losses) / (self._total_weight() or 1)

@@ -165,10 +165,8 @@ class StepRunner:
             return
         self._autocast.close()
         checked_weight = None if loss is None else self._check_weight(weight)
-        was_sent = task.push(
-            loss, checked_weight, self._logged, done_with_parameters=not self._changes.custom_loop
-        )
-        if was_sent:
+        task.push(loss, checked_weight, self._logged, done_with_parameters=not self._changes.custom_loop)
+        if task.phase is TaskPhase.SENT:
             self.computed = True
         elif task.has_ended:
             self._send_ready(custom_loop=self._changes.custom_loop)

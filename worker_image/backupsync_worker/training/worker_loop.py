@@ -494,7 +494,9 @@ class WorkerLoop:
         """Read a share's next batch once the current one is done. Return False if it was given up."""
         if not task.begin_next_batch() or self._dataset is None:
             return True
-        return task.is_needed() and self._read(task)
+        with task.guarded():
+            task.check()
+        return not task.has_ended and self._read(task)
 
     def _read(self, task: GradientTask) -> bool:
         """Read the mini-batch for the gradient `task`; return whether the worker should compute it.
@@ -613,12 +615,13 @@ class WorkerLoop:
         assert changes is not None
         frozen_key = (self._member.connections, self._job_schema().hash)
         shares_frozen = evaluator.shares_frozen
-        is_frozen_loaded = shares_frozen and self._frozen_key == frozen_key and changes.frozen_is_intact()
+        is_intact = changes.watched.frozen_is_intact
+        is_frozen_loaded = shares_frozen and self._frozen_key == frozen_key and is_intact()
         frozen = None if is_frozen_loaded else inbox.frozen()
         answer = evaluator.run(
             iteration, moving, frozen, partial(self._check_evaluation, iteration), inbox.schema
         )
-        if shares_frozen and not (is_frozen_loaded and changes.frozen_is_intact()):
+        if shares_frozen and not (is_frozen_loaded and is_intact()):
             self._frozen_key = None
         changes.local.check(thorough=True)
         return answer

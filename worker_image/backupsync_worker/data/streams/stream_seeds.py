@@ -21,7 +21,6 @@ import numpy as np
 import torch
 
 from backupsync.runtime.patches import Patch
-from backupsync_worker.tensors.seeding import numpy_generator, set_numpy_generator
 
 RandomStates = dict[str, Any]
 """The states of global generators, by the name of their module."""
@@ -155,15 +154,15 @@ class StreamSeeds:
 
 @contextmanager
 def _noting_generators() -> Iterator[None]:
-    numpy_before = numpy_generator()
+    numpy_before = np.random.get_bit_generator()
     class_before = type(_PYTHON_GENERATOR)
-    set_numpy_generator(_NUMPY_GENERATOR)
+    np.random.set_bit_generator(_NUMPY_GENERATOR)
     _PYTHON_GENERATOR.__class__ = _NotingRandom
     try:
         yield
     finally:
         _PYTHON_GENERATOR.__class__ = class_before
-        set_numpy_generator(numpy_before)
+        np.random.set_bit_generator(numpy_before)
 
 
 @contextmanager
