@@ -30,7 +30,7 @@ def train(mock_cuda, autocast: str, factors: list[float]) -> list[Step]:
         torch.cuda.reset_peak_memory_stats()
         with mock_cuda.counting() as counted:
             gradient = Accumulation(
-                flat, 0, ticket, lambda *_: None, lambda: None, half=autocast == "float16"
+                flat, 0, ticket, lambda *_: None, lambda: None, float16=autocast == "float16"
             )
             with autocast_context(autocast, flat.device):
                 output = model(inputs)

@@ -129,7 +129,7 @@ def test_a_cancelled_evaluation_may_be_requested_again():
     for message in (Evaluate(7, averaged=False), AbortEvaluation(7), Evaluate(7, averaged=False)):
         box.take(message, None)
     assert box.evaluate is not None
-    assert box.aborted < 7
+    assert box.aborted_iteration < 7
 
 
 def test_a_ticket_whose_gradient_was_a_duplicate_can_be_assigned_again_in_its_iteration():

@@ -249,7 +249,7 @@ class Session:
             model,
             wire.gradient_dtype,
             wire.chunk_bytes,
-            steps=has_local_steps,
+            has_local_steps=has_local_steps,
             local=local,
             program=self.program,
         )

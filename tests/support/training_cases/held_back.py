@@ -26,7 +26,10 @@ def receive_all_parameters() -> None:
     """Wait until the running ticket has all its parameters, also those that are still on their way."""
     release_parameters()
     for member in members:
-        while member.inbox.overlaps is not None and not member.inbox.arriving(member.inbox.overlaps).complete:
+        while (
+            member.inbox.overlapped_iteration is not None
+            and not member.inbox.arriving(member.inbox.overlapped_iteration).complete
+        ):
             member.wait(1.0)
             member.poll()
             release_parameters()
@@ -51,7 +54,7 @@ def hold_back_parameters() -> None:
         if not held or member.inbox.arriving(held[0][1].iteration) is None:
             wait(member, seconds)
             return
-        if member.inbox.overlaps is not None:
+        if member.inbox.overlapped_iteration is not None:
             print(OVERLAPPED, member._metrics.phase, file=sys.stderr)
         held.remove(first := min(held, key=lambda one: one[1].index))
         take(*first)

@@ -49,7 +49,7 @@ class Worker:
         self.job, self.loss = job, loss
         self.flat = FlatModel(model, "float32", 4096, program=getattr(loss, "__self__", None))
         assert self.flat.changes is not None
-        self.flat.changes.on_schema_change = lambda schema: job.hear(schema, self.flat.clean)
+        self.flat.changes.on_schema_change = lambda schema: job.hear(schema, self.flat.loaded_values)
         self.loaded = False
 
     def load(self) -> None:

@@ -9,15 +9,17 @@ from backupsync_worker.tensors.flat_model import FlatModel
 from backupsync_worker.tensors.loss_scaling import Overflow
 
 
-def gradient(factor: float, *, half: bool, parts: int = 1) -> tuple[list[float], bool]:
+def gradient(factor: float, *, float16: bool, parts: int = 1) -> tuple[list[float], bool]:
     """The gradient of `factor` times the sum of a weight that passes through float16."""
     model = nn.Linear(3, 1, bias=False)
     flat, data = FlatModel(model, "float32", 4096), bytearray()
-    accumulation = Accumulation(flat, 0, 0, lambda _, chunk: data.extend(chunk), lambda: None, half=half)
+    accumulation = Accumulation(
+        flat, 0, 0, lambda _, chunk: data.extend(chunk), lambda: None, float16=float16
+    )
     for part in range(parts):
         loss = (model.weight.half() * torch.tensor(factor, dtype=torch.float16)).float().sum() * 0.001
         accumulation.add(loss, 1, 1 / parts, last=part == parts - 1)
-        assert not half or loss.grad_fn is None, "the graph should be released"
+        assert not float16 or loss.grad_fn is None, "the graph should be released"
     done = accumulation.finish()
     return torch.frombuffer(data, dtype=torch.float32).tolist(), done.finite
 
@@ -25,23 +27,23 @@ def gradient(factor: float, *, half: bool, parts: int = 1) -> tuple[list[float],
 def test_gradients_that_would_underflow_are_preserved():
     factor = 2.0**-16
     expected = [factor * 0.001] * 3
-    assert gradient(factor, half=False)[0] == [0.0] * 3
-    found, finite = gradient(factor, half=True)
+    assert gradient(factor, float16=False)[0] == [0.0] * 3
+    found, finite = gradient(factor, float16=True)
     assert finite
     assert found == pytest.approx(expected, rel=1e-3)
-    assert gradient(factor, half=True, parts=4)[0] == pytest.approx(expected, rel=1e-3)
+    assert gradient(factor, float16=True, parts=4)[0] == pytest.approx(expected, rel=1e-3)
 
 
 @pytest.mark.parametrize("factor", [100.0, 3000.0, 60000.0])
 def test_a_scale_that_is_too_large_is_followed_by_the_next(factor):
-    found, finite = gradient(factor, half=True)
+    found, finite = gradient(factor, float16=True)
     assert finite
     assert found == pytest.approx([factor * 0.001] * 3, rel=1e-3)
-    assert found == pytest.approx(gradient(factor, half=False)[0], rel=1e-3)
+    assert found == pytest.approx(gradient(factor, float16=False)[0], rel=1e-3)
 
 
 def test_a_gradient_that_is_infinite_at_any_scale_is_reported():
-    assert not gradient(float("inf"), half=True)[1]
+    assert not gradient(float("inf"), float16=True)[1]
 
 
 class OverwritesWhatItSaved(torch.autograd.Function):
@@ -74,7 +76,7 @@ class Program:
                 ticket,
                 lambda _, chunk, data=data: data.extend(chunk),
                 lambda: None,
-                half=True,
+                float16=True,
                 repeatable_in=iteration,
             )
             try:
@@ -113,5 +115,5 @@ def test_a_script_turns_off_donated_buffers_and_a_program_does_not(monkeypatch):
     monkeypatch.setattr("torch._functorch.config.donated_buffer", True)
     Program().compute(0, 100.0)
     assert torch._functorch.config.donated_buffer
-    gradient(1.0, half=True)
+    gradient(1.0, float16=True)
     assert not torch._functorch.config.donated_buffer

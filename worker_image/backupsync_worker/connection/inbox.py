@@ -46,10 +46,10 @@ class Inbox:
         """The newest iteration for which the aggregator has said that it needs no more gradients, or -1."""
         self.assign: Assign | None = None
         """The latest assignment, until the worker begins it."""
-        self.overlaps: int | None = None
+        self.overlapped_iteration: int | None = None
         """The iteration whose forward pass has begun while its parameters are still arriving."""
         self.evaluate: Evaluate | None = None
-        self.aborted = -1
+        self.aborted_iteration = -1
         """The newest iteration whose evaluation the aggregator has cancelled; -1 if it has cancelled none
         since its last request to evaluate."""
         self.leave: Leave | None = None
@@ -112,10 +112,10 @@ class Inbox:
                 self._record_outcome(message)
             case Evaluate():
                 self.evaluate = message
-                self.aborted = -1  # a cancelled evaluation may be requested again
+                self.aborted_iteration = -1  # a cancelled evaluation may be requested again
             case AbortEvaluation():
-                self.aborted = max(self.aborted, message.iteration)
-                if self.evaluate is not None and self.evaluate.iteration <= self.aborted:
+                self.aborted_iteration = max(self.aborted_iteration, message.iteration)
+                if self.evaluate is not None and self.evaluate.iteration <= self.aborted_iteration:
                     self.evaluate = None
             case Leave():
                 self.leave = message
@@ -261,7 +261,7 @@ class ShardedInbox(Inbox):
 
     def blocking_shards(self) -> list[int]:
         """Return the shards that the pending assignment waits for; none if there may be other work."""
-        if self.assign is None or self.evaluate is not None or self.overlaps is not None:
+        if self.assign is None or self.evaluate is not None or self.overlapped_iteration is not None:
             return []
         iteration = self.assign.iteration
         parts = self._parts.get("moving", {})
@@ -296,7 +296,7 @@ class ShardedInbox(Inbox):
     def _awaits(self, index: int) -> bool:
         """Whether the worker still waits for parameters that shard `index` was told to send it."""
         requested: dict[SectionName, int | None] = {
-            "moving": self.assign.iteration if self.assign else self.overlaps,
+            "moving": self.assign.iteration if self.assign else self.overlapped_iteration,
             "ema": self.evaluate.iteration if self.evaluate else None,
             "frozen": None if super().frozen() else 0,
         }

@@ -135,7 +135,7 @@ class Membership:
         self._model: ModelInfo | None = None
         self._trained = False
         """Whether the model may no longer have its initial weights."""
-        self._files_reported = 0
+        self._reported_digests = 0
         """How many hashes of the program's files were sent on this connection."""
         self._silence = SilenceTimer()
         """How long the worker has waited since the aggregator's last message."""
@@ -219,7 +219,7 @@ class Membership:
             self._last_ready = 0.0
             self._silence.reset()
             self._probing = False
-            self._files_reported = 0
+            self._reported_digests = 0
             self._metrics.joined()
             _log.info(
                 "joined the aggregator (attempt %d) at iteration %d",
@@ -346,14 +346,14 @@ class Membership:
         self._last_ready = time.monotonic() if commit.ready else 0.0
 
     def _report_files(self) -> None:
-        reported = self._files_reported
+        reported = self._reported_digests
         if new_digests := PROGRAM_FILES.digests[reported:]:
             self._connected().send(ProgramDigests(dict(new_digests)))
-            self._files_reported = reported + len(new_digests)
+            self._reported_digests = reported + len(new_digests)
 
     def _send_buffers_separately(self, commit: Commit, buffers: Buffer) -> bool:
         """Send the buffers through shared memory, or in chunks if they are large, or else return False."""
-        if commit.written and self._mappings.take_buffers(buffers):
+        if commit.written and self._mappings.write_buffers(buffers):
             return True
         if len(buffers) <= self._wire.chunk_bytes:
             return False

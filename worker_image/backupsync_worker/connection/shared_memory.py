@@ -27,7 +27,7 @@ class SharedMemoryMappings:
         self._parameters: dict[int, tuple[int, ReadOnlyMapping]] = {}
         """The aggregator's shared memory regions with parameters that this worker has mapped, by region
         number. Each value is (the count of parameter updates when the region was last used, its mapping)."""
-        self._versions = 0
+        self._updates = 0
         if gradient is not None:
             try:
                 self.gradient = map_writable(gradient)
@@ -37,7 +37,7 @@ class SharedMemoryMappings:
                     error,
                 )
 
-    def take_buffers(self, buffers: Buffer) -> bool:
+    def write_buffers(self, buffers: Buffer) -> bool:
         """Write the buffers after the gradient, or return False if its memory is unmapped or has no room."""
         begin, end = self._buffers
         if self.gradient is None or len(self.gradient) < end:
@@ -55,8 +55,8 @@ class SharedMemoryMappings:
             _, mapping = self._parameters[region.number]
         else:
             mapping = map_readable(region)
-        self._versions += 1
-        self._parameters[region.number] = self._versions, mapping
-        oldest = self._versions - _KEPT_VERSIONS
+        self._updates += 1
+        self._parameters[region.number] = self._updates, mapping
+        oldest = self._updates - _KEPT_VERSIONS
         self._parameters = {n: kept for n, kept in self._parameters.items() if kept[0] > oldest}
         return mapping

@@ -253,7 +253,7 @@ class GradientCombiner:
                 averaged.append(name)
             elif any(by_process[1:]):
                 partial.append(name)
-        before = [None if slots[name].entry.role == "buffer" else flat.clean[name] for name in averaged]
+        before = [None if slots[name].entry.role == "buffer" else flat.loaded_values[name] for name in averaged]
         means = self._reducer.means([current[name] for name in averaged], before, examples)
         firsts = self._first_changes({name: current[name] for name in partial})
         for name, value in zip([*averaged, *partial], [*means, *firsts], strict=True):
@@ -263,7 +263,7 @@ class GradientCombiner:
 
     def _changed(self, name: str, tensor: Tensor) -> Tensor:
         """Return which elements of a buffer differ from the loaded ones; all, if it has a new shape."""
-        before = self._flat.clean[name].to(tensor.device)
+        before = self._flat.loaded_values[name].to(tensor.device)
         if before.shape != tensor.shape:
             return torch.ones_like(tensor, dtype=torch.bool)
         return (tensor != before) & ~(tensor.isnan() & before.isnan())

@@ -22,7 +22,7 @@ class MultiProcessAccumulation(Accumulation):
     """Accumulates one process's gradient until all of them all-reduce it, and the leader sends it."""
 
     def __init__(self, combiner: GradientCombiner, *arguments: Any, **keywords: Any) -> None:
-        super().__init__(*arguments, local=True, stream=combiner.group.local_rank.stream, **keywords)
+        super().__init__(*arguments, defers_sending=True, stream=combiner.group.local_rank.stream, **keywords)
         self._combiner = combiner
         self.own_examples = 0
         """This process's unskipped examples in the gradient, over all local steps."""
@@ -74,7 +74,7 @@ class MultiProcessTask(GradientTask):
         assert flat.changes is not None
         flat.changes.merge = self._merge
         seed = self._training.seed
-        half = self._training.autocast == "float16"
+        float16 = self._training.autocast == "float16"
         self._group_accumulation = MultiProcessAccumulation(
             self._combiner,
             flat,
@@ -82,7 +82,7 @@ class MultiProcessTask(GradientTask):
             self.assign.ticket,
             self._send_chunk,
             self.check,
-            half=half,
+            float16=float16,
             repeatable_in=self._repeatable_in,
         )
         return self._group_accumulation

@@ -49,15 +49,15 @@ class Accumulation:
         on_chunk: OnChunk,
         check: Callable[[], None],
         *,
-        half: bool = False,
-        local: bool = False,
+        float16: bool = False,
+        defers_sending: bool = False,
         stream: tuple[int, ...] = (),
         repeatable_in: int | None = None,
     ) -> None:
         """Seed the generators from `seed`, `ticket` and `stream`, which differs between a worker's processes.
 
-        With `half`, forward runs in float16, so the loss is scaled and no chunk is sent during backward. With
-        `local`, backward sends nothing, because local optimizer steps or an all-reduce need the gradients
+        With `float16`, forward runs in float16, so the loss is scaled and no chunk is sent during backward. With
+        `defers_sending`, backward sends nothing, because local optimizer steps or an all-reduce need the gradients
         first. `repeatable_in` is the job's iteration if the caller can compute the mini-batch again: after an
         overflow in float16, `add` then raises Overflow instead of repeating backward.
         """
@@ -68,8 +68,8 @@ class Accumulation:
         self._changes = flat.changes
         self._loss: Tensor | None = None
         self._examples = 0
-        self._half = half
-        self._local = local
+        self._float16 = float16
+        self._defers_sending = defers_sending
         self._stepped = 0
         """The examples of this gradient's earlier local steps."""
         self._left_out = 0
@@ -79,10 +79,10 @@ class Accumulation:
         self._seed = seed
         self._stream = stream
         self._scaled_backward = flat.loss_scaler.backward
-        if half and repeatable_in is not None:
+        if float16 and repeatable_in is not None:
             flat.loss_scaler.begin(repeatable_in, ticket)
             self._scaled_backward = flat.loss_scaler.backward_once
-        elif half:
+        elif float16:
             allow_repeated_backward()
         self._flat.prepare()
         self.seed_for(ticket)
@@ -94,7 +94,7 @@ class Accumulation:
     def add(self, loss: Tensor, examples: int, weight: float, last: bool) -> None:
         """Run backward on `loss`, the mean over a micro-batch of `examples`, times `weight`.
 
-        The `last` micro-batch starts sending the gradient, unless the constructor was given `local`. Raises
+        The `last` micro-batch starts sending the gradient, unless the constructor was given `defers_sending`. Raises
         ProgramError if the loss is not a differentiable scalar, or if the program ran backward itself or kept
         an old graph.
         """
@@ -106,12 +106,12 @@ class Accumulation:
         wide_loss = loss.float() if loss.itemsize < 4 else loss
         weighted = loss if weight == 1.0 else wide_loss * weight
         self._loss = weighted.detach() if self._loss is None else self._loss + weighted.detach()
-        if self._half:
+        if self._float16:
             self._scaled_backward(weighted, list(self._flat.model.parameters()), _backward)
             free_graph(loss)
-        if last and not self._local:
+        if last and not self._defers_sending:
             self._flat.gradient.begin(self._deliver)
-        if not self._half:
+        if not self._float16:
             _backward(weighted)
         self._examples += examples
 
@@ -147,7 +147,7 @@ class Accumulation:
         """Count a micro-batch as `add` does, but without backward, as when its weight is 0."""
         self._check()
         self._examples += examples
-        if last and not self._local:
+        if last and not self._defers_sending:
             self._flat.gradient.begin(self._deliver)
 
     def close_step(self) -> tuple[float, int]:

@@ -49,9 +49,9 @@ class ChangeTracker:
     user, because the next parameters would otherwise undo it silently.
     """
 
-    def __init__(self, flat: ModelLayout, state: ProgramState, *, steps: bool = False) -> None:
+    def __init__(self, flat: ModelLayout, state: ProgramState, *, has_local_steps: bool = False) -> None:
         """`steps` means that workers take local steps, and so send changes of trainable parameters anyway."""
-        self._has_local_steps = steps
+        self._has_local_steps = has_local_steps
         self._owner = weakref.ref(flat)
         self.watched = WatchedParameters()
         self.local = LocalParameters(flat.local)
@@ -232,9 +232,9 @@ class ChangeTracker:
 
     def _adopt(self, schema: Schema, before: Mapping[str, Tensor] = {}) -> None:
         flat = self._flat
-        clean = {**flat.clean, **before}
+        clean = {**flat.loaded_values, **before}
         flat.adopt(schema)
-        flat.clean = {name: clean.get(name, now).to(now.device) for name, now in flat.clean.items()}
+        flat.loaded_values = {name: clean.get(name, now).to(now.device) for name, now in flat.loaded_values.items()}
         self.on_schema_change(flat.schema)
 
     def _check_replacement(self, path: str, old: nn.Parameter, new: nn.Parameter) -> None:

@@ -58,7 +58,7 @@ class FlatModel(ModelLayout):
         chunk_bytes: int,
         *,
         trains: bool = True,
-        steps: bool = False,
+        has_local_steps: bool = False,
         local: Collection[str] = (),
         program: object = None,
     ) -> None:
@@ -85,7 +85,7 @@ class FlatModel(ModelLayout):
         still have the received values and need no reset."""
         self.first_schema = self.schema
         """The schema before any change during training, with which the worker joins the job."""
-        self.changes = ChangeTracker(self, self.state, steps=steps) if trains else None
+        self.changes = ChangeTracker(self, self.state, has_local_steps=has_local_steps) if trains else None
 
     @property
     def gradient(self) -> GradientPush:
@@ -135,13 +135,13 @@ class FlatModel(ModelLayout):
         if slot.entry.role != "buffer":
             return False
         tensor = self.tensors(slot)[0]
-        return torch.equal(tensor, self.clean[slot.entry.name].to(tensor.device))
+        return torch.equal(tensor, self.loaded_values[slot.entry.name].to(tensor.device))
 
     def _marked(self, slot: Slot, tensor: Tensor) -> Tensor:
         """Return a buffer as it is, or a copy of a parameter with NaN for each unchanged value."""
         if slot.entry.role == "buffer":
             return tensor
-        return tensor.detach().masked_fill(tensor == self.clean[slot.entry.name].to(tensor.device), math.nan)
+        return tensor.detach().masked_fill(tensor == self.loaded_values[slot.entry.name].to(tensor.device), math.nan)
 
     def load(self, section: Section, *chunks: Buffer) -> None:
         """Load a section's chunks, or raise ValueError if their total length is wrong.
@@ -183,7 +183,7 @@ class FlatModel(ModelLayout):
             # The write bypassed autograd. Bump the versions, so that torch rejects a backward through a graph
             # that the program kept from older parameters.
             torch.autograd.graph.increment_version(self.trainable)
-            self.clean = self._snapshot(self._received_views if plain else {}, self.clean)
+            self.loaded_values = self._snapshot(self._received_views if plain else {}, self.loaded_values)
             self._as_loaded = True
             self.state.read()
         if self.changes is not None:
@@ -234,7 +234,7 @@ class FlatModel(ModelLayout):
         """Restore the buffers as last received, so that an abandoned forward pass has no effect."""
         with torch.no_grad():
             for slot in self.schema.buffer_section:
-                saved = self.clean[slot.entry.name]
+                saved = self.loaded_values[slot.entry.name]
                 for tensor in self.tensors(slot):
                     if tensor.shape == saved.shape and tensor.dtype is saved.dtype:
                         tensor.copy_(saved)

@@ -253,9 +253,9 @@ class KeptGenerators:
         def restore() -> None:
             self.digest = digest
             restore_seeded()
-            for name, restore_one in restorers.items():
+            for name, restore_generator in restorers.items():
                 if name in self._generators:
-                    restore_one()
+                    restore_generator()
 
         return restore
 

@@ -38,56 +38,56 @@ class LossScaler:
     """
 
     def __init__(self) -> None:
-        self._first = 0
+        self._scale_index = 0
         """The index in `SCALES` of the loss scale that the next backward pass tries first."""
         self._successes = 0
         self._overflowed: tuple[int, int] | None = None
         """The iteration and the mini-batch index of the latest float16 overflow; None if there was none."""
-        self._before_overflows = 0
+        self._index_before_overflows = 0
         """The index in `SCALES` with which the current mini-batch was first tried. The scaler returns to it
         if no scale makes the gradient finite."""
         self._current = (0, 0)
-        self._is_lost = False
+        self._overflows_at_any_scale = False
         """Whether the current mini-batch's gradient is not finite at any loss scale, so that a further
         overflow does not lower the scale."""
 
     def begin(self, iteration: int, ticket: int) -> None:
         """Choose the loss scale with which `backward_once` computes the mini-batch with index `ticket`."""
         self._current = (iteration, ticket)
-        self._is_lost = False
+        self._overflows_at_any_scale = False
         if self._current != self._overflowed:
             self._try_larger_scale()
         if self._overflowed is None or ticket != self._overflowed[1]:
-            self._before_overflows = self._first
+            self._index_before_overflows = self._scale_index
 
     def backward_once(self, loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward) -> None:
         """Run `backward` once at the current scale. Raises Overflow if a smaller scale may help."""
-        if backward_scaled(loss, parameters, backward, [SCALES[self._first]]) is not None:
+        if backward_scaled(loss, parameters, backward, [SCALES[self._scale_index]]) is not None:
             self._successes += 1
-        elif self._is_lost or self._first == len(SCALES) - 1 or not loss.isfinite():
-            self._is_lost = True
-            self._first = self._before_overflows  # such a gradient says nothing about the scale
+        elif self._overflows_at_any_scale or self._scale_index == len(SCALES) - 1 or not loss.isfinite():
+            self._overflows_at_any_scale = True
+            self._scale_index = self._index_before_overflows  # such a gradient says nothing about the scale
         else:
-            self._first += 1
+            self._scale_index += 1
             self._successes = 0
             self._overflowed = self._current
             raise Overflow
 
     def _try_larger_scale(self) -> None:
         if torch.are_deterministic_algorithms_enabled():
-            self._first = 0
+            self._scale_index = 0
         elif self._successes >= _GROWTH_INTERVAL:
-            self._first = max(0, self._first - 1)
+            self._scale_index = max(0, self._scale_index - 1)
             self._successes = 0
 
     def backward(self, loss: Tensor, parameters: Sequence[nn.Parameter], backward: Backward) -> None:
         """Repeat `backward` with smaller scales on overflow. If none helps, the gradients stay non-finite."""
         self._try_larger_scale()
-        scale = backward_scaled(loss, parameters, backward, SCALES[self._first :])
-        if scale == SCALES[self._first]:
+        scale = backward_scaled(loss, parameters, backward, SCALES[self._scale_index :])
+        if scale == SCALES[self._scale_index]:
             self._successes += 1
         elif scale is not None:  # a gradient that no scale makes finite says nothing about the scale
-            self._first = SCALES.index(scale)
+            self._scale_index = SCALES.index(scale)
             self._successes = 0
 
 

@@ -96,7 +96,7 @@ class ModelLayout:
     def _arrange(self, schema: Schema) -> None:
         self.schema = schema
         self.trainable = [self.parameter(slot.entry.name) for slot in schema.gradient]
-        self.clean = self._snapshot({}, {})
+        self.loaded_values = self._snapshot({}, {})
         """Copies of the buffers, and of the parameters that forward writes, as they were last loaded from the
         aggregator, by name. The program's changes are measured against them."""
 

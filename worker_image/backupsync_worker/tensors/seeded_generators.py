@@ -159,8 +159,8 @@ class SeededGenerators:
 
         def restore() -> None:
             self._begin_move([generator for generator, _ in saved])
-            for _, restore_one in saved:
-                restore_one()
+            for _, restore_generator in saved:
+                restore_generator()
 
         return restore
 

@@ -100,7 +100,7 @@ class ForwardOverlap:
         self._plan: _Plan | None = None
         self._ranges: list[list[Piece]] = []
         """For each group in the loading order, its byte ranges in what the senders send."""
-        self._ordered_after = 0
+        self._order_requested_in = 0
         """The iteration in which the worker asked to be sent the parameters in the order in which its forward
         pass uses them. Only in later iterations do they arrive in that order, so that forward can begin
         before all have arrived."""
@@ -112,14 +112,14 @@ class ForwardOverlap:
         self._task: GradientTask | None = None
         self.check: OverlapCheck | None = None
         """The check of the current forward pass, if it has one."""
-        self._check_from = 0
+        self._next_check_iteration = 0
         """The iteration from which on no forward pass overlaps until another check has passed."""
         self._began = (0, 0.0)
         """The iteration and the monotonic time at which the overlap was last planned or checked."""
-        self._candidates: dict[int, list[Slot]] = {}
+        self._slots_by_storage: dict[int, list[Slot]] = {}
         """The parameters whose first use a forward pass records, by their storage's address."""
         self._recorded_layout = b""
-        """The hash of the schema that `_candidates` refers to."""
+        """The hash of the schema that `_slots_by_storage` refers to."""
         self._guard: FirstUseGuard | None = None
         self._used_storages: list[int | None] = []
         """The addresses of the parameters' storages, in the order in which a recorded forward pass first used
@@ -152,10 +152,10 @@ class ForwardOverlap:
             self._ranges = [arriving.ranges_of(slots) for slots in plan.slots]
             ranges_in_order = list(chain.from_iterable(self._ranges))
             self._member.request_order(arriving.orders(ranges_in_order))
-            self._ordered_after = iteration
+            self._order_requested_in = iteration
         copies_overlap = self._flat.device.type == "cuda"
-        may_overlap = (copies_overlap or not arriving.complete) and iteration < self._check_from
-        if may_overlap and iteration > self._ordered_after and arriving.has(self._ranges[0]):
+        may_overlap = (copies_overlap or not arriving.complete) and iteration < self._next_check_iteration
+        if may_overlap and iteration > self._order_requested_in and arriving.has(self._ranges[0]):
             self._arriving = None if any(map(self._has_view, plan.storages)) else arriving
         return self._arriving is not None
 
@@ -165,7 +165,7 @@ class ForwardOverlap:
         self._guard = None
         self._end_check()
         iteration = task.assign.iteration
-        is_check_due = iteration >= self._check_from
+        is_check_due = iteration >= self._next_check_iteration
         if is_check_due and self._plan is not None and any(map(self._has_view, self._plan.storages)):
             self._plan = None
         plan = self._plan
@@ -178,16 +178,16 @@ class ForwardOverlap:
             self._guard = FirstUseGuard(self._last_bucket, self._on_use, self._check_arrival)
             self._loaded_buckets = 0
             self._used_buckets = 0
-            self._member.inbox.overlaps = iteration
+            self._member.inbox.overlapped_iteration = iteration
         elif plan is not None:
             if is_check_due and (source := self._member.inbox.arriving(iteration)) is not None:
                 self.check = OverlapCheck(self._flat, plan.buckets, source, task.watch)
         elif self._enabled and self._has_run:
             self._began = (iteration, time.monotonic())
-            self._candidates = self._by_storage()
+            self._slots_by_storage = self._by_storage()
             self._recorded_layout = self._flat.schema.hash
             self._used_storages = []
-            self._guard = FirstUseGuard(self._candidates, self._used_storages.append)
+            self._guard = FirstUseGuard(self._slots_by_storage, self._used_storages.append)
 
     @contextmanager
     def guard_reading(self) -> Iterator[None]:
@@ -267,7 +267,7 @@ class ForwardOverlap:
             self._began = (iteration, time.monotonic())
             training_seconds = time.monotonic() - began - check.seconds
             iteration_seconds = training_seconds / max(1, iteration - first_iteration)
-            self._check_from = next_check(iteration, check.seconds, iteration_seconds)
+            self._next_check_iteration = next_check(iteration, check.seconds, iteration_seconds)
 
     def _has_view(self, slots: list[Slot]) -> bool:
         """Whether the program keeps a view of these CPU parameters, such as an array, which cannot wait."""
@@ -385,7 +385,7 @@ class ForwardOverlap:
         written = bool(plan.detector.written()) or any(bucket.was_written() for bucket in plan.buckets)
         self._changes.watched.complete_load(written=written)
         self._arriving = None
-        self._member.inbox.overlaps = None
+        self._member.inbox.overlapped_iteration = None
 
     def _by_storage(self) -> dict[int, list[Slot]]:
         """Group what may be loaded late: plain parameters without views, which forward only reads."""
@@ -401,7 +401,7 @@ class ForwardOverlap:
 
     def _plan_order(self) -> None:
         flat = self._flat
-        storages = [self._candidates[storage] for storage in self._used_storages if storage is not None]
+        storages = [self._slots_by_storage[storage] for storage in self._used_storages if storage is not None]
         used = list(chain.from_iterable(storages))
         tensors = {slot: flat.parameter(slot.entry.name) for slot in self._trainable()}
         if not is_worth_overlapping(sum(slot.size for slot in used), sum(slot.size for slot in tensors)):
@@ -418,7 +418,7 @@ class ForwardOverlap:
             WriteDetector({slot.entry.name: tensor for slot, tensor in tensors.items() if slot not in late}),
             storages,
         )
-        self._check_from = 0
+        self._next_check_iteration = 0
         self._member.inbox.ordered = False
 
     def _disable(self, cause: str, remedy: str) -> None:

@@ -281,8 +281,8 @@ class GradientTask:
             self.assign.ticket,
             self._send_chunk,
             self.check,
-            half=self._training.autocast == "float16",
-            local=self._steps > 1,
+            float16=self._training.autocast == "float16",
+            defers_sending=self._steps > 1,
             repeatable_in=self._repeatable_in,
         )
 
@@ -467,7 +467,7 @@ class GradientTask:
         known = self._member.inbox.schema or self._flat.first_schema
         names = {entry.name for entry in schema.buffers} - {entry.name for entry in known.buffers}
         added = {
-            name: bytes_of(self._flat.clean[name].cpu()).data
+            name: bytes_of(self._flat.loaded_values[name].cpu()).data
             for name in sorted(names)
             if name.startswith(UNSAVED_BUFFER_PREFIX)
         }
@@ -573,7 +573,7 @@ class GradientTask:
         self._discard()
         why = (message.unreadable or "") if isinstance(message, Abandoned) else ""
         if why.startswith((SHORT_BATCH, SKIPPED_BATCH)) and not self.is_share:
-            while self.assign.ticket in self._member.unapplied:  # a sharded stream would repeat it forever
+            while self.assign.ticket in self._member.unapplied:  # a data shard would repeat it forever
                 self._member.unapplied.remove(self.assign.ticket)
         if self._member.inbox.leave is not None:
             return

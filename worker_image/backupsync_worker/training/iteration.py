@@ -46,7 +46,7 @@ class Iteration(_Fields):
         """The pass over the dataset that the mini-batch belongs to, counted from 0.
 
         A late mini-batch keeps its epoch when another worker repeats it, so a worker's epoch can go back.
-        For a stream with a `shard` method, it is the pass over this worker's part of the stream.
+        For a stream with a `shard` method, it is the pass over this worker's data shard.
 
         Raises:
             ProgramError: The job has read no mini-batch, as in `evaluate` or with your own `DataLoader`.

@@ -191,7 +191,7 @@ class OverlapCheck:
 
     def _find_pointers(self) -> None:
         """Look among the program's objects for the address of a late parameter."""
-        spans = [(one.data_ptr(), one.data_ptr() + one.nbytes) for one in self._late.values()]
+        spans = [(late.data_ptr(), late.data_ptr() + late.nbytes) for late in self._late.values()]
         lowest = min(begin for begin, _ in spans)
         roots = {"model": self._flat.model, "__main__": sys.modules["__main__"], **KEPT_GENERATORS.roots}
         for path, value in program_values(roots):

@@ -142,16 +142,16 @@ class WorkerLoop:
         """The program's own optimizer; None if the job has the manifest's."""
         self._dataset: Any = None
         self._batches: Batches | None = None
-        self._has_switched = False
+        self._has_switched_dataset = False
         """Whether the script has passed another dataset than its first."""
         self._stream_starts: dict[DataShard | None, StreamStart] = {}
         self._starts_connection = 0
         self._data_checks = DataChecks(self._send_fingerprint, member.notice)
-        self._frozen_key: tuple[int, bytes] | None = None
+        self._frozen_loaded_for: tuple[int, bytes] | None = None
         """When the model's frozen parameters were loaded: the number of the connection to the aggregator, and
         the hash of the job's list of tensors. They are loaded again when either changes. None if they are not
         loaded."""
-        self._seen_iteration = 0
+        self._newest_seen_iteration = 0
         """The newest iteration whose parameters the program has seen."""
         self.evaluating: Evaluate | None = None
         """The aggregator's request while the program's `evaluate` runs; None at other times."""
@@ -226,7 +226,7 @@ class WorkerLoop:
             lengths=lengths,
         )
         if self._dataset is not None:
-            self._has_switched = True
+            self._has_switched_dataset = True
             self._report_stream(StreamStart(b""))
         self._dataset = dataset
 
@@ -253,7 +253,7 @@ class WorkerLoop:
     def _compare_stream(self) -> bool:
         """Compare a resumed stream's start with the checkpoint's for the next READY, and say if it has."""
         saved = self._member.saved_start
-        if saved is None or self._batches is None or self._batches.stream is None or self._has_switched:
+        if saved is None or self._batches is None or self._batches.stream is None or self._has_switched_dataset:
             return False
         self._member.saved_start = None
         self._batches.begin(job_has_trained=True, may_have_changed=self._spec.program.entrypoint is None)
@@ -270,7 +270,7 @@ class WorkerLoop:
 
     def _report_stream(self, message: StreamMessage) -> None:
         if isinstance(message, StreamStart):
-            message = StreamStart(b"") if self._has_switched else message
+            message = StreamStart(b"") if self._has_switched_dataset else message
             self._stream_starts[message.shard] = message
         if self._local_rank.process == 0:
             with suppress(ConnectionLost):  # the next check notices that
@@ -313,7 +313,7 @@ class WorkerLoop:
         self._member.enter("compute")
 
     def _note_unapplied(self, batches: Batches, ticket: int) -> None:
-        """Tell a sharded stream which earlier gradients were not applied, as it may repeat them."""
+        """Tell a stream with data shards which earlier gradients were not applied, as it may repeat them."""
         if self._spec.aggregation.requeues:
             batches.lost(self._member.unapplied)
         elif ticket in self._member.unapplied:  # it was interrupted or has overflowed, and was not discarded
@@ -340,7 +340,7 @@ class WorkerLoop:
         """Request a successful end of the job, to be sent at the next mini-batch or when the loop exits."""
         if self._finish_request is None:
             self._finish_request = FinishRequest(
-                self._member, self._seen_iteration, why, self._spec.aggregation.wire.heartbeat_seconds
+                self._member, self._newest_seen_iteration, why, self._spec.aggregation.wire.heartbeat_seconds
             )
 
     def report_loop_exit(self) -> None:
@@ -459,10 +459,10 @@ class WorkerLoop:
             self._flat.adopt(schema)
         frozen_key = self._member.connections, schema.hash
         frozen = inbox.frozen()
-        if frozen is not None and self._frozen_key != frozen_key:
+        if frozen is not None and self._frozen_loaded_for != frozen_key:
             self._flat.load("frozen", *frozen)
-            self._frozen_key = frozen_key
-        if schema.section_bytes(schema.frozen) and self._frozen_key != frozen_key:
+            self._frozen_loaded_for = frozen_key
+        if schema.section_bytes(schema.frozen) and self._frozen_loaded_for != frozen_key:
             return False
         if overlap is not None and overlap.try_start(iteration):
             return True
@@ -477,7 +477,7 @@ class WorkerLoop:
 
     def _begin(self, assign: Assign) -> GradientTask | None:
         """Return the task, or None if its mini-batch is unreadable, not needed or past the data's end."""
-        self._seen_iteration = assign.iteration
+        self._newest_seen_iteration = assign.iteration
         size = size_in_mini_batches(self._spec, assign)
         injected = self._injector.begin(assign.iteration, assign.ticket, size)
         task = self._create_task(self._member, self._spec, self._launch.attempt, assign, injected)
@@ -590,7 +590,7 @@ class WorkerLoop:
     def _evaluate(self, request: Evaluate) -> None:
         inbox = self._member.inbox
         inbox.evaluate = None
-        self._seen_iteration = request.iteration
+        self._newest_seen_iteration = request.iteration
         moving = inbox.section("ema", request.iteration)
         answer = Evaluated(request.iteration)
         if self._evaluator is not None and moving is not None:
@@ -616,13 +616,13 @@ class WorkerLoop:
         frozen_key = (self._member.connections, self._job_schema().hash)
         shares_frozen = evaluator.shares_frozen
         is_intact = changes.watched.frozen_is_intact
-        is_frozen_loaded = shares_frozen and self._frozen_key == frozen_key and is_intact()
+        is_frozen_loaded = shares_frozen and self._frozen_loaded_for == frozen_key and is_intact()
         frozen = None if is_frozen_loaded else inbox.frozen()
         answer = evaluator.run(
             iteration, moving, frozen, partial(self._check_evaluation, iteration), inbox.schema
         )
         if shares_frozen and not (is_frozen_loaded and is_intact()):
-            self._frozen_key = None
+            self._frozen_loaded_for = None
         changes.local.check(thorough=True)
         return answer
 
@@ -634,5 +634,5 @@ class WorkerLoop:
         except (ConnectionLost, Refused, Stopped) as error:
             raise Interrupted from error
         inbox = self._member.inbox
-        if inbox.leave is not None or inbox.aborted >= iteration:
+        if inbox.leave is not None or inbox.aborted_iteration >= iteration:
             raise Interrupted
