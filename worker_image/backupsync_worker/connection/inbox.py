@@ -43,22 +43,20 @@ class Inbox:
         """The iteration and ticket of the assignment that was begun last, whose repeat is ignored."""
         self._has_begun_share = False
         self._stale_iteration = -1
-        """The newest iteration for which the aggregator has said that it needs no more gradients, or -1."""
+        """The newest iteration for which the aggregator needs no more gradients."""
         self.assign: Assign | None = None
         """The latest assignment, until the worker begins it."""
         self.overlapped_iteration: int | None = None
-        """The iteration whose forward pass has begun while its parameters are still arriving."""
+        """Set while a forward pass runs whose parameters are still arriving."""
         self.evaluate: Evaluate | None = None
         self.aborted_iteration = -1
-        """The newest iteration whose evaluation the aggregator has cancelled; -1 if it has cancelled none
-        since its last request to evaluate."""
+        """The newest cancelled evaluation since the last request to evaluate."""
         self.leave: Leave | None = None
         self.refused: Refused | None = None
         self.verdicts: list[Verdict] = []
         self._committed: tuple[int, int] | None = None
         """The iteration and ticket of the sent gradient that still awaits its verdict."""
         self.last_commit_failed = False
-        """Whether the last gradient is known to have been dropped or refused."""
 
     def _expect(self, moving_bytes: int, frozen_bytes: int) -> None:
         self.ordered = False
@@ -174,14 +172,12 @@ class ShardedInbox(Inbox):
         self.new_shards: Shards | None = None
         """The latest list of shards, until the worker has connected to them."""
         self.moves: list[tuple[ShardMoved, bool]] = []
-        """Notices that another shard has taken over a part of the parameters, to which the worker has yet to
-        connect. Each comes with whether the worker was still waiting for that part."""
+        """The takeovers that the worker has yet to follow, each with whether it awaited that shard."""
         self.partition: Partition | None = None
         self._parts: dict[SectionName, dict[int, Section]] = {}
         """For each section, what has arrived from each shard that holds any of it."""
         self._search_order: dict[SectionName, deque[Section]] = {}
-        """For each group of tensors, what has arrived from each shard, in the order in which `_all_sources`
-        tests these. The one that failed the last test comes first, which makes a repeated test cheap."""
+        """The values of `_parts`, beginning with the one that has failed the last test."""
         self._pieces: dict[SectionName, list[Piece]] = {}
         self._has_buffers = False
 
@@ -280,10 +276,7 @@ class ShardedInbox(Inbox):
         self.allow_reassignment()
 
     def _all_sources(self, name: SectionName, holds: Callable[[Section], bool]) -> bool:
-        """Whether there are senders of the section, and `holds` is true of each.
-
-        The worker asks after every message, so the shard that failed the previous test is tested first.
-        """
+        """The worker asks after every message, so the shard that failed the previous test comes first."""
         parts = self._search_order.get(name)
         if not parts:
             return False

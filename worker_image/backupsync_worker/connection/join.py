@@ -37,8 +37,7 @@ from backupsync.spec import JobSpec
 _FIRST_PAUSE_SECONDS = 0.05
 _LONGEST_PAUSE_SECONDS = 2.0
 _MAX_IO_THREADS: Final = 4
-"""The most ZeroMQ I/O threads. Each moves 30 to 50 Gbit/s without encryption, so four fill a link of
-100 Gbit."""
+"""Each moves 30 to 50 Gbit/s without encryption, so four fill a link of 100 Gbit."""
 T = TypeVar("T")
 
 _log = logging.getLogger(__name__)

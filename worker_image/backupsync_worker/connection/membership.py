@@ -68,8 +68,7 @@ from backupsync_worker.telemetry.metrics import Phase, WorkerMetrics
 
 GOODBYE_SECONDS = 1.0
 _WAITS_FOR_LEAVE = 10
-"""How many waits, of up to 1 s each, a worker makes for the aggregator's LEAVE message after it has failed to
-map shared parameters. The cause may be that the aggregator has ended the job and exited."""
+"""How often a worker waits for LEAVE if it cannot map the parameters, as the aggregator may have exited."""
 
 _log = logging.getLogger(__name__)
 
@@ -94,15 +93,13 @@ class ModelInfo:
         self.optimizer = optimizer
         """What `Program.optimizer` has returned; None if the manifest has the optimizer."""
         self.frozen = frozen
-        """The bytes of the frozen parameters as this worker's program has built them. They are kept until the
-        aggregator sends different ones."""
+        """As this worker's program has built them, until the aggregator sends different ones."""
         self.frozen_digest: bytes | UnsetType = hashlib.sha256(frozen).digest() if len(frozen) else UNSET
         self.schema = schema
         self.initial = initial
         self.batches_per_epoch = batches_per_epoch
         self.dataset_length = dataset_length
         self.mobility = mobility
-        """Returns `Batches.mobility`."""
         self.moving_bytes = schema.section_bytes(schema.moving)
         self.frozen_bytes = schema.section_bytes(schema.frozen)
 
@@ -136,27 +133,22 @@ class Membership:
         self._trained = False
         """Whether the model may no longer have its initial weights."""
         self._reported_digests = 0
-        """How many hashes of the program's files were sent on this connection."""
         self._silence = SilenceTimer()
-        """How long the worker has waited since the aggregator's last message."""
         self.saved_start: StreamStart | None = None
         """How the stream began before the job resumed, until the worker has compared its own with that."""
         self.stream_changed: bool | None = None
         self._probing = False
-        """Whether the worker awaits the answer to a HELLO that tests if the aggregator is alive. It sends no
-        heartbeat or periodic READY meanwhile, which would only pile up at an aggregator that is busy."""
+        """Whether a HELLO that tests the aggregator is unanswered. A heartbeat or READY would only pile
+        up."""
         self._last_heartbeat = 0.0
         self._last_ready = 0.0
         self._pending_warnings: list[Noticed] = []
-        """Warnings about the user's program that have yet to be sent to the aggregator."""
         self.outside_loop = False
         """Whether the script has left its training loop, and has not asked for a mini-batch since."""
         self.progress = 0
-        """A counter that rises whenever the training thread makes progress. Heartbeats carry it, so that a
-        hang shows."""
+        """Rises whenever the training thread makes progress. Heartbeats carry it, so that a hang shows."""
         self.connections = 0
-        """How many times this worker has joined the aggregator. It identifies the current connection, since
-        state from an earlier one is invalid."""
+        """How often this worker has joined. It identifies the current connection."""
         self._counted_bytes = (0, 0)
         """The bytes (sent, received) on this connection that the metrics already count."""
         self.began_at = (0, 0)

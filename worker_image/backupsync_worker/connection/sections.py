@@ -17,8 +17,7 @@ from backupsync.protocol.wire.quantization import apply_delta
 from backupsync.protocol.wire.schema import ALIGNMENT, Slot
 
 AGGREGATOR: Final = -1
-"""The index that stands for the aggregator where senders of parameters are identified by their shard's
-index."""
+"""Stands for the aggregator among the shards' indices."""
 _Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
 _Range = tuple[int | None, int, int]
 """The fields of a `Piece`. A plain tuple takes a tenth of the time to create."""
@@ -32,7 +31,7 @@ class Version:
         self.total = total
         self.previous = previous
         self.chunks: dict[int, Buffer] = {}
-        """The chunks of this iteration's parameters that the worker has received, by byte offset."""
+        """By byte offset."""
         self.offsets: list[int] = []
         self.filled = 0
 
@@ -92,7 +91,6 @@ class Section:
 
     def __init__(self, expected: int) -> None:
         self.version = Version(-1, expected)
-        """The chunks of the newest iteration's parameters, which may not all have arrived."""
 
     @property
     def iteration(self) -> int:

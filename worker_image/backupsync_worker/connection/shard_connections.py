@@ -13,9 +13,8 @@ from backupsync.protocol.wire.messages import Leave, Parameters, Refused
 from backupsync.protocol.zmq_client import ConnectionLost, Link
 
 _POLL_SECONDS: Final = 0.05
-"""The least time between two polls of the shards' sockets while a gradient is being sent. The worker checks
-for messages after each chunk, and a poll of 100 links would stop backward for half a millisecond each
-time."""
+"""The least time between two polls while a gradient is being sent. The worker checks for messages after each
+chunk, and a poll of 100 links would stop backward for half a millisecond."""
 
 
 class ShardConnectionLost(ConnectionLost):
@@ -37,15 +36,14 @@ class ShardConnections:
         self.unproven: dict[int, bytes] = {}
         """For each shard that has not authenticated itself yet, the MAC that its first message must have."""
         self.unconfirmed: set[int] = set()
-        """The shards that may still send parameters, because they have not sent their final LEAVE message."""
+        """The shards that may still send parameters, because they have not sent LEAVE."""
         self.sockets: dict[zmq.Socket[bytes], int] = {}
-        """The ZeroMQ sockets that are polled for messages, each with its shard's index."""
+        """The sockets that are polled, each with its shard's index."""
         self._key = key
         self._patience_seconds = patience
         self._poller = zmq.Poller()
         self._polled_at = 0.0
         self._has_sent_chunk = False
-        """Whether a chunk of a gradient was sent since the last `receive`."""
         self._failures: dict[int, tuple[float, str]] = {}
         """For each failed connection, the monotonic time at which `receive` reports it, and the error."""
 

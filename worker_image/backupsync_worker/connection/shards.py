@@ -48,25 +48,18 @@ from backupsync_worker.connection.shard_connections import ShardConnectionLost, 
 from backupsync_worker.runtime.signals_and_restart import Stopped
 
 _UNREACHABLE_TIMEOUTS: Final = 6
-"""How long a worker tries to reach a shard before it exits to be replaced, in multiples of
-`wire.timeoutSeconds`."""
+"""How many times `wire.timeoutSeconds` a worker tries to reach a shard before it exits to be replaced."""
 _RETRY_SECONDS: Final = 1.0
 _MOVE_HEARTBEATS: Final = 3
-"""In a job that survives the loss of a shard without going back to a checkpoint, how many heartbeat intervals
-a worker that has lost a shard waits to hear that another shard has taken over."""
+"""With mirrors, how many heartbeat intervals a worker waits to hear that a lost shard was taken over."""
 _MOVE_SECONDS: Final = 0.1
-"""In a job that goes back to a checkpoint if a shard is lost, how long a worker that has lost a shard waits
-to hear that another shard has taken over."""
+"""The same wait without mirrors."""
 _SLOW_RESULT_SECONDS: Final = 2.0
-"""If receiving the final parameters from the shards takes longer than this, the worker tells the aggregator
-that its script has left the training loop. The job then waits for the script to end."""
+"""After this long for the final parameters, the worker says that its loop has ended, so the job waits."""
 _UPLOAD_WINDOW_BYTES: Final = 8 * 1024 * 1024
-"""How many bytes of the model's initial weights a worker sends before it waits for the aggregator to catch
-up."""
+"""How much of the initial weights a worker sends before it waits for the aggregator to catch up."""
 _WATCHED_SHARDS: Final = 8
-"""In a job with more shards than this, a worker that waits for parameters wakes up for messages from only
-this many. Waking up for every message would poll all links each time, which takes over a millisecond with 100
-of them."""
+"""The most shards that wake a waiting worker. Each wake-up polls all links: a millisecond for 100."""
 _NO_SHARDS: Final = "the worker is not connected to the parameter server shards"
 
 _log = logging.getLogger(__name__)
@@ -90,8 +83,7 @@ class ShardedMembership(Membership):
         self._waits_for: dict[zmq.Socket[bytes], int] = {}
         self._fails_over = spec.has_mirrors
         self._sent_chunks: list[tuple[int, shard.GradientChunk, Buffer]] = []
-        """The chunks of the newest gradient, as (shard index, message, payload). They are kept to be sent
-        again if another shard takes over."""
+        """The newest gradient's messages by shard index, to be sent again if another shard takes over."""
         self._detached = False
         """Whether the worker has lost a shard, and waits for new connections."""
         self._failing_since: float | None = None
@@ -99,8 +91,7 @@ class ShardedMembership(Membership):
         self._counted_shard_bytes = (0, 0)
         self._unconfirmed_bytes = 0
         self._deadline = math.inf
-        """The monotonic time at which the worker stops trying to fetch the final parameters again from a job
-        that has ended; infinity at other times."""
+        """The monotonic time at which `fetch_result_again` gives up."""
         raise_open_file_limit()
         super().__init__(launch, spec, *arguments)
 

@@ -10,8 +10,7 @@ from backupsync.protocol.wire.messages import Region
 from backupsync.protocol.wire.shared_memory import ReadOnlyMapping, map_readable, map_writable
 
 _KEPT_VERSIONS: Final = 8
-"""For how many parameter updates a shared memory region stays mapped after its last use. The aggregator
-reuses its regions in turn."""
+"""For how many updates a region stays mapped after its last use. The aggregator reuses them in turn."""
 
 _log = logging.getLogger(__name__)
 
@@ -25,8 +24,7 @@ class SharedMemoryMappings:
         self.gradient: mmap.mmap | None = None
         """The shared memory that gradients are written to, or None if they must be sent over the socket."""
         self._parameters: dict[int, tuple[int, ReadOnlyMapping]] = {}
-        """The aggregator's shared memory regions with parameters that this worker has mapped, by region
-        number. Each value is (the count of parameter updates when the region was last used, its mapping)."""
+        """By region number, the update in which it was last used, and its mapping."""
         self._updates = 0
         if gradient is not None:
             try:

@@ -23,7 +23,6 @@ from backupsync.spec import JobSpec
 
 _RETRY_SECONDS: Final = 1.0
 _FLUSH_SECONDS: Final = 3.0
-"""How long an exiting process waits for its queued warnings to be sent to the aggregator."""
 _UNSIGNED: Final = bytes(32)
 _MAX_TEXT_LENGTH: Final = 4096
 

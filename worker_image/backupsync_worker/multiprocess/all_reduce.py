@@ -253,7 +253,9 @@ class GradientCombiner:
                 averaged.append(name)
             elif any(by_process[1:]):
                 partial.append(name)
-        before = [None if slots[name].entry.role == "buffer" else flat.loaded_values[name] for name in averaged]
+        before = [
+            None if slots[name].entry.role == "buffer" else flat.loaded_values[name] for name in averaged
+        ]
         means = self._reducer.means([current[name] for name in averaged], before, examples)
         firsts = self._first_changes({name: current[name] for name in partial})
         for name, value in zip([*averaged, *partial], [*means, *firsts], strict=True):

@@ -29,7 +29,6 @@ class ComputedGradient(GradientSummary):
     """The summary of a mini-batch's finished gradient, with its loss and its number of examples."""
 
     loss: float
-    """The mean loss over the mini-batch."""
     examples: int
 
 
@@ -56,10 +55,8 @@ class Accumulation:
     ) -> None:
         """Seed the generators from `seed`, `ticket` and `stream`, which differs between a worker's processes.
 
-        With `float16`, forward runs in float16, so the loss is scaled and no chunk is sent during backward. With
-        `defers_sending`, backward sends nothing, because local optimizer steps or an all-reduce need the gradients
-        first. `repeatable_in` is the job's iteration if the caller can compute the mini-batch again: after an
-        overflow in float16, `add` then raises Overflow instead of repeating backward.
+        With `float16` or `defers_sending`, no chunk is sent during backward. `repeatable_in` is the iteration
+        if the caller can repeat the mini-batch: `add` then raises Overflow instead of repeating backward.
         """
         assert flat.changes is not None, "cannot compute a gradient on the evaluation copy of the model"
         self._flat = flat
@@ -73,7 +70,7 @@ class Accumulation:
         self._stepped = 0
         """The examples of this gradient's earlier local steps."""
         self._left_out = 0
-        """The number of examples in skipped micro-batches, which are not part of the mean gradient."""
+        """The examples of skipped micro-batches."""
         self.has_left_out = False
         """Whether any micro-batch was skipped, also in an earlier local step."""
         self._seed = seed
@@ -94,9 +91,7 @@ class Accumulation:
     def add(self, loss: Tensor, examples: int, weight: float, last: bool) -> None:
         """Run backward on `loss`, the mean over a micro-batch of `examples`, times `weight`.
 
-        The `last` micro-batch starts sending the gradient, unless the constructor was given `defers_sending`. Raises
-        ProgramError if the loss is not a differentiable scalar, or if the program ran backward itself or kept
-        an old graph.
+        The `last` one starts sending. Raises ProgramError for a wrong loss, or a backward of the program.
         """
         _require_scalar(loss)
         if self._loss is None:
@@ -205,8 +200,7 @@ def clip_scale(norm: float, clip_norm: float | None) -> float:
 
 
 _STALE_GRAPH_ERRORS: Final = ("modified by an inplace operation", "backward through the graph a second time")
-"""Parts of torch's error messages for a backward pass through an autograd graph that is left over from an
-earlier mini-batch, or whose tensors were modified in place."""
+"""Parts of torch's errors for a graph of an earlier mini-batch, or one whose tensors were modified."""
 
 
 def _backward(loss: Tensor, keep_graph: bool = False) -> None:

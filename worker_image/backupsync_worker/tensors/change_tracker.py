@@ -34,8 +34,7 @@ from backupsync_worker.tensors.write_detection import PostPushWrites, WatchedPar
 
 _NEEDS_GRADIENT: Final = attrgetter("requires_grad")
 _MAX_RESHAPES: Final = 16
-"""How many times the model's buffers may change shape or dtype during training before the worker raises an
-error. Each change rebuilds the job's tensor layout."""
+"""How often buffers may change their shape or dtype. Each change rebuilds the job's schema."""
 
 _log = logging.getLogger(__name__)
 _trackers: Final[list[weakref.ref["ChangeTracker"]]] = []
@@ -50,7 +49,7 @@ class ChangeTracker:
     """
 
     def __init__(self, flat: ModelLayout, state: ProgramState, *, has_local_steps: bool = False) -> None:
-        """`steps` means that workers take local steps, and so send changes of trainable parameters anyway."""
+        """With local steps, a worker sends the changes of its trainable parameters anyway."""
         self._has_local_steps = has_local_steps
         self._owner = weakref.ref(flat)
         self.watched = WatchedParameters()
@@ -64,18 +63,16 @@ class ChangeTracker:
         self._absent: tuple[int, ...] = ()
         self._reshape_count = 0
         self._replaced = False
-        """Whether the program has ever replaced a frozen parameter with a new object, as by replacing its
-        module. If so, the model is checked for that after every mini-batch."""
+        """Whether a frozen parameter was ever replaced by a new object. Then every mini-batch is checked."""
         self._modules = {id(module) for module in flat.model.modules()}
         self._registered = False
         """Whether a parameter, buffer or submodule was registered since the last check."""
         _trackers.append(weakref.ref(self, _trackers.remove))
         _watch_registrations()
         self.on_schema_change: Callable[[Schema], None] = lambda _: None
-        """Called with the new schema when the program has unfrozen, written or reshaped a tensor."""
+        """Called when the program has unfrozen, written or reshaped a tensor."""
         self.merge: Callable[[], None] = lambda: None
-        """Called at the end of a mini-batch. In a worker with several processes, it combines what their
-        forward passes have written to buffers and parameters."""
+        """Combines what the processes of a worker have written, at the end of a mini-batch."""
         self.notice: Notice = partial(_log.warning, "%s: %s; %s")
         self.on_layout_change()
 
@@ -234,7 +231,9 @@ class ChangeTracker:
         flat = self._flat
         clean = {**flat.loaded_values, **before}
         flat.adopt(schema)
-        flat.loaded_values = {name: clean.get(name, now).to(now.device) for name, now in flat.loaded_values.items()}
+        flat.loaded_values = {
+            name: clean.get(name, now).to(now.device) for name, now in flat.loaded_values.items()
+        }
         self.on_schema_change(flat.schema)
 
     def _check_replacement(self, path: str, old: nn.Parameter, new: nn.Parameter) -> None:
@@ -262,5 +261,4 @@ def _watch_registrations() -> None:
 
 
 def _abbreviate(names: list[str]) -> str:
-    """Abbreviate a list of names for a message."""
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")

@@ -15,20 +15,15 @@ from backupsync.errors import ProgramError
 from backupsync.protocol.wire.schema import ITEM_BYTES
 
 DTYPES: Final[dict[str, torch.dtype]] = {name: getattr(torch, name) for name in ITEM_BYTES}
-"""The torch dtypes that workers and the aggregator can exchange, by their names in
-`backupsync.protocol.wire.schema.ITEM_BYTES`."""
+"""The dtypes that can be sent, by their names in a schema."""
 
 _LARGE_BYTES: Final = 1 << 20
-"""The size from which a CPU tensor is copied with the C library's `memmove` instead of torch's `copy_`, if it
-and its target are contiguous and have the same dtype and shape."""
+"""The size from which `memmove` copies a CPU tensor, instead of torch's `copy_`."""
 _PAGE_BYTES: Final = 4096
 _ALIASING_BYTES: Final = 1024
-"""A memory copy is slow if its target's offset within a page is less than this many bytes after its source's
-(4K aliasing); see `_copy_memory`."""
 _NAMED_SHAPES: Final = 6
 _LONGEST_KEY: Final = 40
-"""The most characters of a dict key that are shown when an error lists a batch's shapes. The list must fit
-into a pod's termination message beside a traceback."""
+"""The most characters of a key in a list of shapes, which must fit into a pod's termination message."""
 
 Bytes = np.ndarray[tuple[int], np.dtype[np.uint8]]
 

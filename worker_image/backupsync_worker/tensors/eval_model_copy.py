@@ -19,9 +19,8 @@ _ALWAYS_COPIED: Final = (nn.Module, FunctionType, MethodType, partial, *GENERATO
 """The types that a copy for evaluation never shares with the model. Callables must be bound to the copy, and
 an evaluation must not advance the model's generators."""
 _MAX_OUTSIDE_OBJECTS: Final = 5000
-"""The most objects that are searched for what `evaluate` can reach outside the model, which the model's copy
-then shares. The limit is low, as the search runs before every evaluation. It finds a program's attributes and
-globals before its data."""
+"""The limit of the search for what `evaluate` can reach outside the model. It is low, as the search runs
+before every evaluation, and finds a program's attributes and globals before its data."""
 
 
 class _NotPlain(Exception):  # noqa: N818 -- an answer, not a fault

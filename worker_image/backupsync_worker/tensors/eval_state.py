@@ -20,8 +20,7 @@ Pair = tuple[Any, Any]
 
 CONTAINERS: Final = (list, set, deque, dict, OrderedDict, defaultdict, Counter)
 _REFERENCES: Final = (partial, RemovableHandle)
-"""The types whose instances have no state but references to other objects. Where the model's copy for
-evaluation holds a copy of such an instance, the evaluation uses the model's original in its place."""
+"""The types that hold only references. An evaluation uses the model's instance in place of its copy."""
 _COPY_METHODS: Final = ("__new__", "__getstate__", "__setstate__", "__reduce__", "__deepcopy__")
 
 

@@ -34,8 +34,7 @@ from backupsync_worker.tensors.transfer import (
 )
 
 _LARGE_BUFFER_BYTES = 1 << 20
-"""The total size from which a model's buffers, such as BatchNorm statistics, are sent with a gradient only if
-they have changed."""
+"""The total size from which buffers are sent with a gradient only if they have changed."""
 _SMALL_SECTION_BYTES = 4 << 20
 """The most bytes of buffers for which the device keeps a flat copy. That covers the BatchNorm statistics of
 any model, and larger buffers are few."""
@@ -62,11 +61,7 @@ class FlatModel(ModelLayout):
         local: Collection[str] = (),
         program: object = None,
     ) -> None:
-        """Wrap `model`, and track the program's changes to it if it `trains`.
-
-        `steps` means that workers take local optimizer steps. `local` names the frozen parameters that each
-        process loads itself.
-        """
+        """Track changes if the model `trains`. `local` names the frozen parameters that are never sent."""
         super().__init__(model, local)
         self.state = ProgramState(model, self.places, program)
         self.device = next((p for p in model.parameters() if not p.is_cpu), self.trainable[0]).device
@@ -77,12 +72,10 @@ class FlatModel(ModelLayout):
         self._chunk_bytes = chunk_bytes
         self._mapped: MappedParameters | None = None
         self._outdated: MappedParameters | None = None
-        """The memory mapping of the aggregator's shared parameters from before the tensor layout changed, as
-        by unfreezing; None if there is none. It is released when parameters are next loaded."""
+        """The mapping from before the schema has changed, which the next load releases."""
         self._push: GradientPush | None = None
         self._as_loaded = False
-        """Whether no mini-batch has begun since parameters were last loaded, so that the model's buffers
-        still have the received values and need no reset."""
+        """Whether no mini-batch has begun since the last load, so that the buffers need no reset."""
         self.first_schema = self.schema
         """The schema before any change during training, with which the worker joins the job."""
         self.changes = ChangeTracker(self, self.state, has_local_steps=has_local_steps) if trains else None
@@ -141,7 +134,9 @@ class FlatModel(ModelLayout):
         """Return a buffer as it is, or a copy of a parameter with NaN for each unchanged value."""
         if slot.entry.role == "buffer":
             return tensor
-        return tensor.detach().masked_fill(tensor == self.loaded_values[slot.entry.name].to(tensor.device), math.nan)
+        return tensor.detach().masked_fill(
+            tensor == self.loaded_values[slot.entry.name].to(tensor.device), math.nan
+        )
 
     def load(self, section: Section, *chunks: Buffer) -> None:
         """Load a section's chunks, or raise ValueError if their total length is wrong.

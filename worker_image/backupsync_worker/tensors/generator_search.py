@@ -19,8 +19,7 @@ class FoundGenerator(NamedTuple):
     path: str
     generator: Any
     source: Any
-    """The random generator from which this one's seed was drawn, as MONAI's `Compose` does for its
-    transforms; otherwise this generator itself."""
+    """The generator that has seeded this one, as MONAI's `Compose` does, or else itself."""
 
 
 def find_generators(roots: Mapping[str, Any]) -> Iterator[FoundGenerator]:
@@ -48,7 +47,6 @@ def generators_held_by(owners: Iterable[Any]) -> list[Any]:
 
 
 def _seed_source(reference: Reference) -> Any:
-    """Return the generator that seeds this one, as MONAI's outermost transform does, or else itself."""
     source = reference.value
     holder = reference.holder
     while holder is not None and not issubclass(type(holder.value), type | ModuleType):

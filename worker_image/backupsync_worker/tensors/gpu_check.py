@@ -22,8 +22,7 @@ _AMD_DRIVER_FILE: Final = Path("/dev/kfd")
 _AMD_GPU_DIRECTORY: Final = Path("/dev/dri")
 _NO_DEVICES: Final = ("", "-1")
 _CAPABILITY_ATTRIBUTES: Final = (75, 76)
-"""The CUDA driver's codes for CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR and _MINOR, with which a GPU's
-compute capability is queried."""
+"""The CUDA driver's codes for CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR and _MINOR."""
 _ARCHITECTURE: Final = re.compile(r"(sm|compute)_(\d+)(\d)[a-z]?")
 
 Version = tuple[int, int]

@@ -18,8 +18,7 @@ from torch import Tensor
 from backupsync.protocol.wire.schema import GradientSlot
 
 SMALLEST_TENSOR: Final = 4096
-"""The fewest elements of a tensor that is tested. A smaller one saves under 3 µs at 25 Gbit/s, which is less
-than the test takes."""
+"""A tensor with fewer elements saves under 3 µs at 25 Gbit/s, which is less than its test takes."""
 _SAMPLE_SIZE: Final = 64
 """How many values of a piece are tested first, so that other gradients cost almost nothing. With more than
 one, a few zeros do not cause a full test."""

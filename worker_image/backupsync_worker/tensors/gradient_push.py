@@ -34,26 +34,21 @@ from backupsync_worker.tensors.gradient_narrowing import Narrowing, narrow_on_gp
 from backupsync_worker.tensors.tensor_memory import owns_storage
 
 OnChunk = Callable[[int, memoryview], None]
-"""A callback that gets each chunk of a gradient to send: its byte offset in the flat gradient, and its data.
-On CUDA it runs on autograd's thread, while the call of backward blocks."""
+"""Gets a chunk's byte offset and data. On CUDA it runs on autograd's thread, while backward blocks."""
 OnNarrowed = Callable[[int, memoryview, Sequence[range]], None]
 """The same for a chunk with narrowed pieces, which it gets as ranges of the flat gradient's elements."""
 Encode = Callable[[int, Tensor], tuple[Tensor, Callable[[memoryview], None]]]
-"""A function that compresses a gradient chunk on its GPU, given the index of its first element and its
-values. It returns the encoded bytes, still on the GPU, and a function that sends the host's copy of those
-bytes."""
+"""Compresses a chunk on its GPU, given its first element's index and its values. It returns the bytes, still
+on the GPU, and a function that sends the host's copy of them."""
 
 _EMPTY: Final = memoryview(b"")
 _SMALL_BYTES: Final = 64 * 1024
-"""The size below which a parameter's gradient is not written to shared memory during backward, but together
-with the other small ones afterwards. Written singly, each would cost as much Python time as a large one, with
-a cold cache."""
+"""Smaller gradients reach shared memory together after backward, as each would cost as much as a large
+one."""
 _THREADED_BYTES: Final = 256 * 1024
-"""The size from which a bucket on the CPU is staged in another thread. A smaller one takes less time to stage
-than to hand over."""
+"""A smaller bucket on the CPU takes less time to stage than to hand over to another thread."""
 _PROGRESS_SECONDS: Final = 0.05
-"""The shortest interval between `on_chunk` calls while gradients are written to shared memory. Those calls
-carry no data, and only let the worker check for messages during backward."""
+"""With shared memory, the interval of the empty `on_chunk` calls that let the worker check for messages."""
 
 
 @dataclass(frozen=True)
@@ -111,13 +106,11 @@ class GradientPush:
         self._norms = torch.zeros(len(slots), dtype=self._norm_dtype)
         self._norm_views = self._norms.unbind()
         self._host_norms = self._norms.numpy()
-        """The norm of each parameter's gradient, as a NumPy view of `_norms`, which is ten times faster to
-        write to than the tensor."""
+        """A view of `_norms` that is ten times faster to write to."""
         self._gpu_norms: dict[torch.device, list[tuple[list[int], Tensor]]] = {}
         """For each GPU, the norms that are still on it, as (parameter indices, their norms)."""
         self.encode: Encode | None = None
-        """An optional function that compresses gradient chunks on their GPU and sends them. Those chunks then
-        do not pass through `on_chunk`."""
+        """If set, a GPU's chunks are passed to it instead of `on_chunk`."""
         self.on_narrowed: OnNarrowed | None = None
         """If set, a float32 gradient is narrowed where that is exact, and those chunks are passed to it."""
         self._narrowing = Narrowing(
@@ -130,8 +123,7 @@ class GradientPush:
         """Views into the shared memory that the aggregator reads; None if gradients are sent."""
         self._on_chunk: OnChunk | None = None
         self._places: list[Tensor] = []
-        """Where each parameter's gradient is written: a view of the array that holds all gradients for
-        sending, or of the memory shared with the aggregator."""
+        """Each gradient's view of the flat array, or of the shared memory."""
         self._flat = torch.empty(0)
         self._ready: deque[_Bucket] = deque()
         """The buckets that backward has finished, but that are not sent yet."""
@@ -322,7 +314,6 @@ class GradientPush:
             self._parameters[index].grad = None
 
     def _measure(self, index: int, grad: Tensor) -> None:
-        """Record the 2-norm of the gradient of parameter `index`."""
         plain = grad.dtype is torch.float32 and grad.is_contiguous()
         if plain and grad.nbytes >= _SMALL_BYTES:
             self._host_norms[index] = norm_of(grad)
@@ -394,7 +385,6 @@ class GradientPush:
             bucket.narrowed[offset] = self._narrowing.on_host(offset // self._item_bytes, source, target)
 
     def _chunk(self, bucket: "_Bucket", offset: int, size: int) -> memoryview:
-        """Return the memory from which a chunk is sent."""
         if bucket.in_place is None or bucket.narrowed.get(offset):
             return self._bytes[offset : offset + size]
         return bucket.in_place[offset - bucket.chunks[0][0] :][:size]
@@ -509,14 +499,12 @@ class _Bucket:
     chunks: tuple[tuple[int, int], ...]
     """The byte offset and size of each of the bucket's chunks in the flat gradient."""
     missing: int = 0
-    """The number of the bucket's parameters whose gradient backward has not finished yet."""
+    """How many of its gradients are not final yet."""
     in_place: memoryview | None = None
     """The gradient's own memory, if the bucket has a single one that is sent without a copy."""
     copies: list[torch.cuda.Event] = field(default_factory=list)
-    """The unfinished copies of this bucket's gradients from a GPU to the host."""
     on_gpu: dict[int, Tensor] = field(default_factory=dict)
-    """The bucket's gradients on a GPU, by parameter index. They are kept alive here until their copy to the
-    host has finished."""
+    """Its gradients by parameter index, kept alive until their copy to the host has finished."""
     on_host: dict[int, Tensor] = field(default_factory=dict)
     """The bucket's gradients on the CPU that are not staged yet, by parameter index."""
     staging: Future[None] | None = None

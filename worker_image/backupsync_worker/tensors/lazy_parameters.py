@@ -43,17 +43,14 @@ _HAS_FAST_PATH: Final = frozenset(
 by any active `TorchFunctionMode`. Each method calls `dim()` before it checks for a mode, so a mode that
 intercepts that call can remove itself in time."""
 CALLS_PER_CHECK: Final = 32
-"""How many torch calls a `FirstUseGuard` intercepts between two checks whether all parameters have arrived. A
-check costs as much as a few calls."""
+"""How many torch calls lie between two checks for arrived parameters. A check costs as much as a few."""
 PART_BYTES: Final = 2 << 20
 """The size of the parts in which a large parameter is loaded while it arrives. Copying one takes about ten
 times as long as the Python code around it."""
 _SMALLEST_BUCKET: Final = 1 / 64
-"""The smallest target size of a bucket of parameters that is loaded during a forward pass, as a fraction of
-the model."""
+"""As a fraction of the model."""
 _GROWTH: Final = 1 / 3
-"""The target size of each bucket of parameters that is loaded during a forward pass, as a fraction of all
-earlier buckets together. It can then arrive while the forward pass uses those."""
+"""A bucket's size as a fraction of all earlier ones, so that it can arrive while forward uses those."""
 
 
 def storage_of(tensor: Tensor) -> int | None:
@@ -87,10 +84,8 @@ class FirstUseGuard(TorchFunctionMode):
         self._check_arrival = check_arrival
         self._released = False
         self._traced: set[FrameType] = set()
-        """The frames whose `f_trace` is set, so that this mode can remove itself from torch's stack when one
-        of them reaches its next line. It cannot do so during a call that it intercepts."""
+        """The frames at whose next line this mode leaves torch's stack."""
         self.calls = 0
-        """The number of torch calls that this guard has intercepted."""
         self.changed_attention = False
         """Whether an attention module ran in eval mode under this guard, which could not leave in time. Any
         `TorchFunctionMode` turns off attention's fast path, so the results may be rounded differently."""
@@ -218,7 +213,7 @@ class Bucket:
         self._large = [pair for pair in self._parameters if pair[0].size >= PART_BYTES]
         self._streams = streams
         self.size = sum(slot.size for slot, _ in self._parameters)
-        """The bucket's size in bytes."""
+        """In bytes."""
         self._detector = WriteDetector({slot.entry.name: tensor for slot, tensor in self._parameters})
         self.parameters = [parameter for _, parameter in self._parameters]
         self._gpus = {parameter.device for parameter in self.parameters} & streams.keys()

@@ -18,8 +18,7 @@ from backupsync_worker.tensors.model_checks import graph_nodes
 SCALES: Final = (2.0**15, 2.0**10, 2.0**5, 1.0)
 """The loss scales to try. They are powers of two, which scale exactly."""
 _GROWTH_INTERVAL: Final = 2000
-"""After how many micro-batches without a float16 overflow a larger loss scale is tried, as in torch's
-GradScaler."""
+"""After how many micro-batches without an overflow a larger scale is tried, as in torch's GradScaler."""
 
 Backward = Callable[[Tensor, bool], None]
 """Runs one backward pass on a loss, and keeps the graph if the second argument is true."""
@@ -39,17 +38,12 @@ class LossScaler:
 
     def __init__(self) -> None:
         self._scale_index = 0
-        """The index in `SCALES` of the loss scale that the next backward pass tries first."""
         self._successes = 0
         self._overflowed: tuple[int, int] | None = None
-        """The iteration and the mini-batch index of the latest float16 overflow; None if there was none."""
+        """The iteration and the ticket of the latest overflow."""
         self._index_before_overflows = 0
-        """The index in `SCALES` with which the current mini-batch was first tried. The scaler returns to it
-        if no scale makes the gradient finite."""
         self._current = (0, 0)
         self._overflows_at_any_scale = False
-        """Whether the current mini-batch's gradient is not finite at any loss scale, so that a further
-        overflow does not lower the scale."""
 
     def begin(self, iteration: int, ticket: int) -> None:
         """Choose the loss scale with which `backward_once` computes the mini-batch with index `ticket`."""

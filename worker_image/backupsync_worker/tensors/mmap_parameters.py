@@ -25,8 +25,7 @@ _ENTRY: Final = np.dtype(np.uint64)
 _IN_USE: Final = np.uint64(3 << 62)
 """The bits of a /proc/self/pagemap entry which say that its page is in memory or swapped out."""
 _OF_A_FILE: Final = np.uint64(1 << 61)
-"""The bit of a /proc/self/pagemap entry which says that its page belongs to a file or to shared memory, and
-so is not a private copy."""
+"""The bit which says that the page belongs to a file or to shared memory, and so is no private copy."""
 
 
 class _Mapped(NamedTuple):
@@ -121,7 +120,6 @@ def _page_faults() -> int:
 
 
 def _can_move(parameter: nn.Parameter) -> bool:
-    """Whether the parameter is contiguous, not empty, in ordinary CPU memory, and has no views."""
     storage = parameter.untyped_storage()
     usual = parameter.device.type == "cpu" and storage.resizable() and not storage.is_shared()
     return usual and parameter.is_contiguous() and parameter.numel() > 0 and owns_storage(parameter)

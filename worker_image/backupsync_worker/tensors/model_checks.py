@@ -14,11 +14,9 @@ from backupsync.reasons import Notice
 
 _REMEDY: Final = "add it to the module that model() returns, or freeze it with requires_grad_(False)"
 _CHECK_EVERY: Final = 32
-"""How often the loss's graph is searched for parameters outside the model: in each of the first 32
-mini-batches, and then in every 32nd. A search costs a microsecond per operation."""
+"""The graph is searched in the first 32 mini-batches and then in every 32nd, at 1 µs per operation."""
 _MAX_DEPTH: Final = 32
-"""The most parent modules that are looked up to name a tensor in a message. The limit ends the search if
-modules contain each other."""
+"""The most parents in a tensor's name. It ends the search if modules contain each other."""
 
 _log = logging.getLogger(__name__)
 

@@ -27,11 +27,9 @@ class TensorRef:
     names: list[str]
     role: Role
     first: Tensor = field(repr=False)
-    """The parameter or buffer itself, as it was at the latest lookup in the model; if it is tied, that of the
-    first module that holds it. The user's program may have reassigned a buffer since."""
+    """The first owner's tensor at the latest lookup. The program may have reassigned a buffer since."""
     paths: list[str]
-    """The tensor's attribute paths in the model. They differ from its `state_dict` keys if a wrapper module
-    removes its own prefix from those."""
+    """Its attribute paths, which differ from its `state_dict` keys if a wrapper removes its prefix."""
 
     def tensors(self) -> list[Tensor]:
         """Return the tensor as its modules now hold it, or several if a tied buffer was reassigned."""
@@ -97,8 +95,8 @@ class ModelLayout:
         self.schema = schema
         self.trainable = [self.parameter(slot.entry.name) for slot in schema.gradient]
         self.loaded_values = self._snapshot({}, {})
-        """Copies of the buffers, and of the parameters that forward writes, as they were last loaded from the
-        aggregator, by name. The program's changes are measured against them."""
+        """Copies of the buffers and of written parameters, against which the program's changes are
+        measured."""
 
     def _snapshot(self, existing: dict[str, Tensor], outdated: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Copy the buffer section's tensors, keeping `existing` copies and overwriting `outdated` ones."""

@@ -26,8 +26,7 @@ _OVERWRITES: Final = frozenset({"copy_", "fill_", "zero_", "constant_"})
 _READS_ONLY_FIRST: Final = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})
 """The functions that take only a dtype, device or shape from their other arguments."""
 _SAMPLE_LENGTH: Final = 8
-"""How many values of each row and column are recorded. They are enough that pretrained values do not match by
-chance, even in bfloat16."""
+"""So many values of a row or column do not match pretrained ones by chance, even in bfloat16."""
 
 
 class _Samples:

@@ -18,11 +18,9 @@ import numpy as np
 import torch
 
 MAX_ITEMS: Final = 1000
-"""The most items of one container that a search through the program's objects follows. A longer container
-holds examples, of which there may be millions."""
+"""The most items of one container that a search follows. A longer one may hold millions of examples."""
 MAX_OBJECTS: Final = 50_000
-"""The most objects that one search through the program's references visits, as for random generators. So many
-take under a second. A model has about a dozen for each of its modules."""
+"""The most objects that a search visits, in under a second. A model has about a dozen per module."""
 _ARRAY_GENERATORS: Final = (
     np.random.Generator,
     np.random.RandomState,
@@ -113,10 +111,7 @@ def members_of(value: Any) -> _Members:
 
 
 def _variables(namespace: Mapping[str, Any], *, of_library: bool) -> _Members:
-    """Yield the variables of a module or class that may lead to a random generator. Of a library, only
-    NumPy's and torch's generators are yielded. Its `random.Random` is left out, because it may be used to
-    name files.
-    """
+    """Of a library, yield only NumPy's and torch's generators, as its `random.Random` may name files."""
     for name, value in list(namespace.items()):
         if issubclass(type(value), _ARRAY_GENERATORS) or not (of_library or name in _IMPORT_MACHINERY):
             yield name, value

@@ -26,8 +26,7 @@ _Result = TypeVar("_Result")
 
 _to_json = functools.lru_cache(typed=True)(json.dumps)
 _scratch: list[np.random.MT19937] = []
-"""Spare NumPy bit generators that `fork_rng` swaps in for the global one. They are reused, because creating
-one costs more than all the rest of `fork_rng`."""
+"""Spare generators for `fork_rng`. Creating one costs more than all the rest of it."""
 
 # Since Python 3.13, the first seed of bytes imports a module, which a file of the program could later shadow.
 random.Random(b"")

@@ -24,11 +24,9 @@ _LARGEST_GAP: Final = 1 << 20
 """The most unneeded bytes between two tensors in a buffer. A larger gap costs more than another buffer."""
 _SMALLEST_BUFFER: Final = 1 << 16
 _BUFFERS_IN_FLIGHT: Final = 8
-"""How many pinned staging buffers of the full size may have pending copies to a GPU, which bounds the pinned
-memory."""
+"""How many buffers may have pending copies to a GPU, which bounds the pinned memory."""
 _SMALL_BUFFERS_IN_FLIGHT: Final = 2
-"""How many pinned buffers may have pending copies to a GPU when they are smaller than `BUFFER_BYTES`. They
-are few, as small buffers are meant to save memory."""
+"""The same for smaller buffers, which are meant to save memory."""
 
 
 class Region(NamedTuple):

@@ -22,11 +22,9 @@ from backupsync_worker.tensors.tensor_memory import equals_slot, fingerprints, r
 _TOTAL_SAMPLE_BYTES: Final = 1 << 16
 """About how many bytes a `WriteDetector` compares, over all its tensors, to notice writes to them."""
 _MIN_SAMPLE_BYTES: Final = 64
-"""The fewest bytes of each tensor that a `WriteDetector` compares to notice a write, however many tensors it
-watches. Fewer are compared only if the tensor is smaller, or has gaps in memory."""
+"""The least for each tensor, unless it is smaller or has gaps in memory."""
 _SAMPLE_RANGES: Final = 4
-"""How many separate byte ranges of a CPU tensor are compared to notice a write, because a program may write
-only some rows. A GPU tensor has one."""
+"""The separate ranges of a CPU tensor's sample, as a program may write only some rows. A GPU's has one."""
 _ADDRESS: Final = Tensor.data_ptr
 _VERSION: Final = attrgetter("_version")
 _Views = list[memoryview] | list[Tensor]
@@ -103,11 +101,9 @@ class WriteDetector:
         return self.changed()
 
     def _sample_layout(self) -> tuple[object, object]:
-        """Return, each by device, the tensor names and the sizes of the byte ranges that are compared."""
         return self._owners, {device: list(map(len, views)) for device, views in self._views.items()}
 
     def _choose_samples(self) -> None:
-        """Choose the byte ranges of each tensor that are compared to notice a write."""
         self._views = {}
         self._owners = {}
         sample_bytes = max(_MIN_SAMPLE_BYTES, _TOTAL_SAMPLE_BYTES // max(len(self._tensors), 1))
@@ -199,13 +195,10 @@ class WatchedParameters:
         self._tensors: dict[Section, Sequence[tuple[Slot, Tensor]]] = {}
         self._loaded: dict[Section, _Loaded] = {}
         self._unchecked: set[Section] = set()
-        """The groups of parameters ("moving" or "frozen") that need a full comparison, because their
-        `WriteDetector` was reset after they were loaded and may have missed a write."""
+        """The sections that need a full comparison, because their detector was reset after the load."""
         self._batches = 0
         self._fingerprints: dict[Section, dict[str, int]] = {"moving": {}, "frozen": {}}
-        """The checksums of the parameters on GPUs as they were loaded, by group and name. Those of the
-        trained group ("moving") are taken only for a mini-batch in which all values are checked for
-        writes."""
+        """The loaded checksums of the parameters on GPUs. Trainable ones have them only if `thorough`."""
 
     @property
     def thorough(self) -> bool:
@@ -287,13 +280,11 @@ class PostPushWrites:
     def __init__(self, watch: WatchedParameters) -> None:
         self._watched = watch
         self._expects_writes = False
-        """Whether the program has ever written to the model after sending a gradient. From then on, buffers
-        are compared in full instead of sampled."""
+        """Whether the program has ever written after a push. Then buffers are compared in full."""
         self._pending = False
         """Whether `snapshot` has been called, and `check` not yet."""
         self._places: dict[str, tuple[Mapping[str, Any], str]] = {}
-        """For each of the model's buffers, by name, the dictionary in its module that holds it, and its key
-        there. That lookup is faster than `getattr`."""
+        """Each buffer's dictionary in its module, and its key there, which is faster than `getattr`."""
         self._detector: WriteDetector | None = None
         self._fingerprints: dict[str, int] = {}
         self._copies: list[Tensor] = []

@@ -39,9 +39,7 @@ _HOOK_KEY = -1
 _HALF_PRECISION = (torch.float16, torch.bfloat16)
 
 _check: ContextVar[Callable[[], None]] = ContextVar("check", default=lambda: None)
-"""The function that runs before each module's forward during an evaluation, to handle the aggregator's
-messages and abort if asked. It is kept here and not in the modules' forward pre-hook, so that `evaluate` can
-copy or pickle its model."""
+"""Runs before each module's forward. The hook does not hold it, so that `evaluate` can pickle its model."""
 _log = logging.getLogger(__name__)
 
 

@@ -47,9 +47,7 @@ COPIED_PER_CALL: Final = 64 << 10
 """The bytes that can be copied to a GPU in the time that intercepting one torch call costs: 8 µs at 8 GB/s.
 It decides when overlapping the remaining copies with the forward pass no longer pays."""
 _MIN_LATE_SHARE: Final = 1 / 4
-"""The fraction of the trainable bytes that a forward pass must be seen to use in torch calls, or
-`overlapForward` is turned off. Forward waits for all other parameters before it begins, so a smaller fraction
-leaves little to overlap."""
+"""The least fraction of the trainable bytes that torch calls must use, as forward waits for the rest."""
 _FEW_USED_PARAMETERS: Final = (
     "most parameters are unused, or are read by a kept view, a CUDA graph, an extension or another thread",
     "use the parameters only in torch operations of the training thread",
@@ -71,8 +69,7 @@ class _Plan(NamedTuple):
 
     layout: bytes
     slots: list[list[Slot]]
-    """The tensors in the order of loading. The first list is loaded before the forward pass begins, and each
-    further list is one bucket that is loaded during it."""
+    """The tensors that are loaded before the forward pass, and then those of each bucket."""
     buckets: list[Bucket]
     detector: WriteDetector
     """Detects writes to the trainable parameters that are loaded before the forward pass begins."""
@@ -101,9 +98,7 @@ class ForwardOverlap:
         self._ranges: list[list[Piece]] = []
         """For each group in the loading order, its byte ranges in what the senders send."""
         self._order_requested_in = 0
-        """The iteration in which the worker asked to be sent the parameters in the order in which its forward
-        pass uses them. Only in later iterations do they arrive in that order, so that forward can begin
-        before all have arrived."""
+        """Only after this iteration do the parameters arrive in the order of their use."""
         self._arriving: ArrivingSection | None = None
         """The current forward pass's parameters, while only some of them are loaded."""
         self._loaded_buckets = 0
@@ -111,24 +106,20 @@ class ForwardOverlap:
         """How many of the loaded buckets the program may have read."""
         self._task: GradientTask | None = None
         self.check: OverlapCheck | None = None
-        """The check of the current forward pass, if it has one."""
         self._next_check_iteration = 0
-        """The iteration from which on no forward pass overlaps until another check has passed."""
+        """From then on, no forward pass overlaps until another check has passed."""
         self._began = (0, 0.0)
         """The iteration and the monotonic time at which the overlap was last planned or checked."""
         self._slots_by_storage: dict[int, list[Slot]] = {}
-        """The parameters whose first use a forward pass records, by their storage's address."""
+        """The parameters whose first use a forward pass records."""
         self._recorded_layout = b""
-        """The hash of the schema that `_slots_by_storage` refers to."""
         self._guard: FirstUseGuard | None = None
         self._used_storages: list[int | None] = []
-        """The addresses of the parameters' storages, in the order in which a recorded forward pass first used
-        them. None stands for a call that may read any."""
+        """Their addresses in the order of first use. None stands for a call that may read any."""
         self._last_bucket: dict[int, int] = {}
         """For each storage's address, how many buckets must be loaded before it has all its values."""
         self._interruptible = False
-        """Whether the program's running code may be interrupted with ForwardAbandoned if its remaining
-        parameters cannot arrive. That is so only in a `Program`'s forward pass."""
+        """Whether ForwardAbandoned may be raised, which is so only in a `Program`'s forward pass."""
         _call_before_fork(self._load_before_fork)
         if processes > 1:
             self._disable("each worker has several processes", "run one worker per GPU")

@@ -67,12 +67,9 @@ class TaskPhase(Enum):
     """The state of one gradient's computation. It begins as COMPUTING, and every other state is final."""
 
     COMPUTING = auto()
-    """The gradient is not complete: micro-batches remain to be computed."""
     SENT = auto()
-    """The complete gradient was sent."""
     ABANDONED = auto()
-    """The gradient was given up, for example because it would be late, its data was unreadable, the
-    connection was lost, or the worker is stopping."""
+    """It was given up, as when it would be late, its data was unreadable, or the connection was lost."""
     REPEAT_REQUESTED = auto()
     """The gradient has overflowed in float16, and the worker has asked to compute it again."""
     FAILED = auto()
@@ -106,15 +103,12 @@ class GradientTask:
         self.assign = assign
         self.phase = TaskPhase.COMPUTING
         self.error: BaseException | None = None
-        """The task's exception, if the phase is FAILED."""
         self.estimate: FinishEstimate | None = None
-        """Predicts when this gradient will be complete, if `adaptiveWait` needs that."""
+        """Set if `adaptiveWait` needs it."""
         self.watch = Stopwatch()
         self.batches: list[MicroBatch] | None = None
-        """This process's micro-batches of the current mini-batch; None until they are read, or if the program
-        loads its data itself."""
+        """This process's micro-batches; None until they are read, or if the program loads its own data."""
         self.source: Batches | None = None
-        """The reader that the mini-batch came from; None until one has been read."""
         self.scheduled: GroupValues = ()
         """The settings that the program's `schedule` method has changed, which are sent with the gradient."""
         self._member = member
@@ -129,7 +123,7 @@ class GradientTask:
         """The micro-batches of one mini-batch, over all processes of the worker."""
         self._accumulation: Accumulation | None = None
         self._weights: WeightedMean | None = None
-        """Averages the micro-batches by their losses' weights; None until one is weighted."""
+        """None until a loss has a weight."""
         self._stashed: list[tuple[nn.Parameter, Tensor]] = []
         """Gradients of earlier micro-batches, kept where the program's zero_grad() cannot clear them."""
         self._taken = 0
@@ -474,7 +468,7 @@ class GradientTask:
         self._member.report_roles(self.assign, schema, added)
 
     def _logs(self) -> list[ProcessLog]:
-        """Return the logged values of each process of this worker."""
+        """A worker with several processes returns one for each."""
         log = self._logged.take(self.assign.ticket)
         self._logged.prune(log)
         return [log]

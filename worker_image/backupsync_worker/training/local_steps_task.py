@@ -33,7 +33,7 @@ class LocalStepsTask(GradientTask):
             kept.begin_repeatable(self.assign.ticket)
         self._optimizer = InnerOptimizer(flat, self._training, {} if kept is None else kept.current)
         self._losses: list[tuple[float, float]] = []
-        """The loss and the weight of each local optimizer step so far."""
+        """The loss and the weight of each local step."""
         self._has_weights = False
 
     def take(self) -> Any:

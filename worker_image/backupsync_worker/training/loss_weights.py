@@ -9,8 +9,7 @@ from backupsync.errors import ProgramError
 from backupsync_worker.tensors.accumulation import Accumulation
 
 _MAX_LEADING_ZEROS: Final = 32
-"""The worker raises an error if this many of the first loss weights are all 0. The program then probably
-returns a metric, such as its accuracy, in place of a weight."""
+"""If so many of the first weights are 0, the program probably returns a metric in their place."""
 _REMEDY: Final = (
     "as the weight, pass the number of items that the loss averages over, such as labelled tokens; to "
     "report a metric, use backupsync.log()"
@@ -50,11 +49,7 @@ class WeightValidator:
         """How many weights the program has passed while all were 0; None after a nonzero one."""
 
     def take(self, weight: Any) -> float:
-        """Return a weight that the program has passed with its loss, such as a token count, as a float.
-
-        Raises ProgramError unless it is 0 or a finite number of at least 1, or if all the first weights are
-        0.
-        """
+        """Return the weight as a float, or raise ProgramError."""
         try:
             number = float(weight)
         except (TypeError, ValueError, RuntimeError) as error:

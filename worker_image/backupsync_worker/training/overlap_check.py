@@ -41,8 +41,7 @@ _MAX_COMPARED_MODULES: Final = 8
 """How many parts of its model a script may call one by one. A GAN has three or four. Each costs a reload of
 all parameters, so that a check of dozens of layers would stall the job."""
 _WRONG_VALUE: Final = 0.0123
-"""What a parameter holds in the extra pass until it is used. NaN could trip an assertion in a CUDA kernel,
-which would end the process."""
+"""What a parameter holds in the extra pass until its use. NaN could trip a CUDA kernel's assertion."""
 _MAX_RESULT_DEPTH: Final = 4
 """How deeply a result's tensors are searched for. An object with a cache with a list of layers needs four."""
 

@@ -16,14 +16,11 @@ from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync_worker.telemetry.step_timing import Stopwatch
 
 _POLL_SECONDS: Final = 0.05
-"""The longest time between checks for the aggregator's messages during a delay that simulates a slow worker.
-An arriving message is checked at once."""
+"""The longest time between two checks during a delay. An arriving message is checked at once."""
 _BUSY_POLL_SECONDS: Final = 0.01
-"""The time between checks for the aggregator's messages while a worker keeps a CPU busy to simulate a
-straggler."""
+"""The same while a CPU is kept busy."""
 _POLL_RESOLUTION_SECONDS: Final = 0.001
-"""The shortest simulated delay that is spent waiting on the aggregator's socket. A poll counts in
-milliseconds, so a shorter delay must be a sleep."""
+"""A poll counts in milliseconds, so a shorter delay must be a sleep."""
 
 _log = logging.getLogger(__name__)
 

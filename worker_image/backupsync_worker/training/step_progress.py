@@ -8,11 +8,9 @@ from typing import Final
 _BACKWARD_COST: Final = 2
 """The time of a backward pass, in forward passes: it computes gradients for both inputs and weights."""
 _RECENT_TICKETS: Final = 3
-"""How many recent gradients' actual times correct the estimate of when the current one will finish. Three are
-the fewest whose median ignores one outlier."""
+"""Three are the fewest whose median ignores one outlier."""
 _ESTIMATE_AFTER_ONE_IN: Final = 3
-"""A worker estimates when its gradient will finish after one in this many of its forward passes, that is,
-after a third. The aggregator thus gets the estimate early."""
+"""The estimate follows a third of the forward passes, so that the aggregator gets it early."""
 
 
 class FinishEstimate:
@@ -20,8 +18,7 @@ class FinishEstimate:
 
     def __init__(self) -> None:
         self._factors: deque[float] = deque(maxlen=_RECENT_TICKETS)
-        """For each recent gradient, its actual remaining time divided by the uncorrected estimate. Their
-        median corrects the next estimate."""
+        """For each recent gradient, its actual remaining time divided by the uncorrected estimate."""
         self._computed = 0.0
         self._guess = 0.0
 

@@ -79,23 +79,22 @@ class StepRunner:
         self._flat = flat
         self._changes = flat.changes
         self.step: Iteration | None = None
-        """The current step's iteration, mini-batch and micro-batch; None between steps."""
+        """None between steps."""
         self.computed = False
         """Whether this process has sent at least one complete gradient."""
         self._task: GradientTask | None = None
-        """The task that computes the most recently assigned gradient. It is kept when the program leaves its
-        loop, so that a later loop can resume it."""
+        """The latest task. It is kept when the program leaves its loop, so that a later loop can resume
+        it."""
         self._ticket_continues = False
         """Whether the last step ended normally, and its gradient has more micro-batches to compute."""
         self._is_reading = False
         self._autocast = ExitStack()
         self._overlap_guard = ExitStack()
         self._passes_weights: bool | None = None
-        """Whether the program passes weights with its losses; None before its first loss."""
+        """None before the program's first loss."""
         self._weight_validator = WeightValidator()
         self._restore_random_state: Callable[[], None] | None = None
-        """Restores the random generators to the beginning of the step, so that the step can be retried after
-        an error. None unless the mini-batch is an epoch's short last one."""
+        """Set only for an epoch's short last mini-batch, whose step may be tried again."""
 
     # ---- One step
 

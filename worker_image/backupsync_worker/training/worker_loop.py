@@ -143,23 +143,20 @@ class WorkerLoop:
         self._dataset: Any = None
         self._batches: Batches | None = None
         self._has_switched_dataset = False
-        """Whether the script has passed another dataset than its first."""
         self._stream_starts: dict[DataShard | None, StreamStart] = {}
         self._starts_connection = 0
         self._data_checks = DataChecks(self._send_fingerprint, member.notice)
         self._frozen_loaded_for: tuple[int, bytes] | None = None
-        """When the model's frozen parameters were loaded: the number of the connection to the aggregator, and
-        the hash of the job's list of tensors. They are loaded again when either changes. None if they are not
-        loaded."""
+        """The connection's number and the schema's hash. The frozen parameters are loaded again if either
+        changes."""
         self._newest_seen_iteration = 0
-        """The newest iteration whose parameters the program has seen."""
         self.evaluating: Evaluate | None = None
-        """The aggregator's request while the program's `evaluate` runs; None at other times."""
+        """The request for which the program's `evaluate` is running."""
         self._finish_request: FinishRequest | None = None
         self._left_loop = False
         """Whether the program has left its loop and only waits for the job to end."""
         self.exit_code: Exit | None = None
-        """The process's exit code, or None while the job is running."""
+        """None while the job is running."""
         self._succeeded = False
 
     @property
@@ -253,7 +250,12 @@ class WorkerLoop:
     def _compare_stream(self) -> bool:
         """Compare a resumed stream's start with the checkpoint's for the next READY, and say if it has."""
         saved = self._member.saved_start
-        if saved is None or self._batches is None or self._batches.stream is None or self._has_switched_dataset:
+        if (
+            saved is None
+            or self._batches is None
+            or self._batches.stream is None
+            or self._has_switched_dataset
+        ):
             return False
         self._member.saved_start = None
         self._batches.begin(job_has_trained=True, may_have_changed=self._spec.program.entrypoint is None)
@@ -499,11 +501,10 @@ class WorkerLoop:
         return not task.has_ended and self._read(task)
 
     def _read(self, task: GradientTask) -> bool:
-        """Read the mini-batch for the gradient `task`; return whether the worker should compute it.
+        """Read the task's mini-batch, and return whether the worker should compute it.
 
-        Returns False if the task has ended meanwhile, or if the data has ended or could not be read. In those
-        last two cases the worker tells the aggregator, which skips the mini-batch or assigns it again. An
-        error of the dataset is raised if the mini-batch cannot be skipped.
+        The aggregator is told if the data has ended or is unreadable. The dataset's error is raised if the
+        mini-batch cannot be skipped.
         """
         assign = task.assign
         try:
@@ -538,10 +539,9 @@ class WorkerLoop:
         return not task.has_ended
 
     def give_up_share(self, task: GradientTask, error: Exception) -> bool:
-        """Give `task` back to the aggregator after `error` if it covers for missing workers; True if so.
+        """Give a share back after the program's `error`, and return whether `task` was one.
 
-        Such a task has part of their examples. The aggregator then assigns its mini-batches one by one, which
-        shows whether one is at fault. An error of the job itself, such as a lost connection, returns False.
+        The aggregator then assigns its mini-batches one by one, which shows whether one is at fault.
         """
         if not task.is_share or isinstance(error, JOB_ERRORS):
             return False
