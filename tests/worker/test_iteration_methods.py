@@ -15,7 +15,7 @@ from backupsync_worker.optimizer.arguments import record_arguments
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.session import _sessions
 from backupsync_worker.training.iteration import Iteration, Step
-from backupsync_worker.training.program_schedule import ProgramSchedule
+from backupsync_worker.training.iteration_methods import ProgramSchedule
 
 from .line_training import TRAINING, finish, line_data, square
 
