@@ -9,7 +9,7 @@ from backupsync import reasons
 from backupsync.analysis.waiting.causes import CAUSES, CURABLE
 from backupsync.analysis.waiting.common_delays import BEFORE_RESUME, CAUSE_OF_PART
 from backupsync.analysis.waiting.slow_workers import LASTING_SECONDS, SlowWorker
-from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
+from backupsync.analysis.waiting.totals import WAITING_FOR, Finding, TimeBreakdown, finding_percent
 from backupsync.planner.lifecycle.state.descriptions import on_node, truncate_middle
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.protocol.status_fields import GAP_NOT_CLOSING, Member
@@ -219,8 +219,23 @@ def _succeeded(details: JobDetails, succeeded: Condition) -> Answer:
     findings = details.breakdown.findings if details.breakdown else ()
     if finding := next((f for f in findings if f.ratio + f.hidden_ratio >= _NOTABLE_SHARE), None):
         advice = f"; for the next run, {finding.remedy}" if finding.remedy else ""
-        return Answer(how, finding.message, results + advice, (finding,))
+        if finding.ratio >= _NOTABLE_SHARE or finding.ratio >= finding.hidden_ratio:
+            return Answer(how, finding.message, results + advice, (finding,))
+        how = "has succeeded, but has lost work to a slow worker"
+        return Answer(how, _describe_hidden(finding), results + advice, (finding,))
     return Answer("has succeeded", succeeded.message or "training is complete", results, (succeeded,))
+
+
+def _describe_hidden(finding: Finding) -> str:
+    """Describe a slowdown that has cost the job more work than time, as behind a backup worker."""
+    waiting = "the job did not wait for that"
+    if finding.ratio:
+        waiting = f"the job waited for that for only {finding_percent(finding.ratio)} of its time"
+    return (
+        f"{finding.message.removeprefix(WAITING_FOR)}; {waiting}, but lost "
+        f"{finding_percent(finding.hidden_ratio)} of its capacity behind a backup worker, a skip or a "
+        "smaller batch"
+    )
 
 
 def _fix_crash(job: Job) -> str:

@@ -48,6 +48,8 @@ _MAX_NODE_NAME: Final = 100
 """Where a node's name is cut off in a message, so that there is room for the cause."""
 _MAX_MESSAGE: Final = 1024
 """The maximum length of a message about a cause of waiting, which is what a job's status allows."""
+WAITING_FOR: Final = "waiting for "
+"""The start of a finding's message about ranks, which the client removes if the job has not waited."""
 
 
 class Finding(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -441,7 +443,7 @@ def _counted(count: int, noun: str) -> str:
 
 def waiting_for(ranks: Sequence[int], nodes: Sequence[str] = (), noun: str = "rank") -> str:
     """Return the start of a message about waiting, such as `waiting for rank 3 on node a: `."""
-    return f"waiting for {name_ranks(ranks, nodes, noun) if ranks else f'varying {noun}s'}: "
+    return f"{WAITING_FOR}{name_ranks(ranks, nodes, noun) if ranks else f'varying {noun}s'}: "
 
 
 def name_ranks(ranks: Sequence[int], nodes: Sequence[str] = (), noun: str = "rank") -> str:

@@ -7,9 +7,10 @@ from message_facts import mentions
 from rich.console import Console
 from sample_runs.explanations import cluster_status_lines
 
-from backupsync_client.cli.cluster_status import age, event_line, job_line, render_job, render_jobs
+from backupsync_client.cli.cluster_status import event_line, job_line, render_job, render_jobs
 from backupsync_client.cluster.types import job_of
 from backupsync_client.explain import explain_stragglers
+from backupsync_client.formatting import age
 from backupsync_client.job_types import Event
 
 NOW = datetime(2026, 1, 2, 3, 7, 15, tzinfo=UTC)

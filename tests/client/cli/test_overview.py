@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from backupsync import reasons
 from backupsync.analysis.waiting.causes import CAUSES
+from backupsync.analysis.waiting.totals import waiting_for
 from backupsync.checkpoints.layout import NOT_WRITTEN
 from backupsync.planner.lifecycle.types.quota_order import NamespaceJobs, QuotaWait, describe_wait
 from backupsync.protocol.status_fields import Workers
@@ -98,6 +99,28 @@ def test_a_slow_worker_has_its_gain_and_the_time_of_its_replacement():
     _, why, next_step = answer(timeBreakdown=SLOW)
     assert mentions(why, "worker 2", "n1", "9 times", "67%")
     assert mentions(next_step, "replaced automatically", "60 s", "4 min", FINDING["remedy"])
+
+
+def answer_after_hidden_slowdown(waiting_ratio):
+    message = waiting_for([2], ["n1"], "worker") + "slow machine, 3.00 times slower"
+    finding = FINDING | {"message": message, "ratio": waiting_ratio, "hiddenRatio": 0.22}
+    return answer(SUCCEEDED, state="Succeeded", timeBreakdown={"findings": [finding]})
+
+
+@pytest.mark.parametrize(
+    ("ratio", "waiting"), [(0.0, "did not wait"), (0.004, "only <1%"), (0.03, "only 3%")]
+)
+def test_a_succeeded_job_says_that_a_hidden_slow_worker_has_cost_work_rather_than_time(ratio, waiting):
+    how, why, _ = answer_after_hidden_slowdown(ratio)
+    assert mentions(how, "succeeded", "lost work")
+    assert mentions(why, "worker 2 on node n1", "3.00 times slower", waiting, "22%", "backup worker")
+    assert "waiting" not in why
+
+
+def test_a_succeeded_job_that_has_also_waited_long_for_a_hidden_slow_worker_says_so():
+    how, why, _ = answer_after_hidden_slowdown(0.1)
+    assert "more slowly" in how
+    assert "waiting for worker 2" in why
 
 
 def test_the_answer_does_not_deny_a_slowdown_that_is_not_confirmed():
