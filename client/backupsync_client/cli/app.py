@@ -12,7 +12,6 @@ from backupsync_client.cli.commands import (
     export,
     files,
     init,
-    logs,
     manage,
     nodes,
     plan,
@@ -64,7 +63,7 @@ def _register(section: str, *commands: Callable[..., None]) -> None:
 
 _register("Run jobs", init.init, run.run, submit.submit, run.validate, submit.wait)
 _register("Inspect jobs", status.list_jobs, status.status, status.events, status.explain)
-_register("Monitor jobs", logs.logs, export.metrics, export.export, nodes.nodes)
+_register("Monitor jobs", status.logs, export.metrics, export.export, nodes.nodes)
 _register("Manage jobs", manage.scale, manage.suspend, manage.resume, manage.delete)
 _register("Get results", checkpoints.get_model, files.files, files.get_files, checkpoints.checkpoints)
 _register("Get results", compare.compare_jobs, plot.plot)

@@ -3,8 +3,9 @@
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Annotated, Any, NamedTuple, Protocol
 
+import typer
 from msgspec import Struct
 from rich.console import RenderableType
 
@@ -12,7 +13,7 @@ from backupsync import reasons
 from backupsync.errors import BackupSyncError
 from backupsync.planner.lifecycle.types import Role
 from backupsync.report.advisor_inputs import TraceStats
-from backupsync_client.cli.options import Output
+from backupsync_client.cli.options import Output, Overwrite, ReaderImage
 
 
 class CommandResult(Struct, frozen=True, kw_only=True):
@@ -28,16 +29,44 @@ class CommandResult(Struct, frozen=True, kw_only=True):
     """The exit code."""
 
 
-class LogOptions(Struct, frozen=True):
+class LogOptions(NamedTuple):
     """The options of `backupsync logs`."""
 
-    rank: int | None
-    aggregator: bool
-    everyone: bool
-    attempt: int | None
-    previous: bool
-    follow: bool
-    shard: int | None = None
+    rank: Annotated[
+        int | None, typer.Option(metavar="RANK", help="Print the log of the worker with this rank.")
+    ] = None
+    shard: Annotated[
+        int | None,
+        typer.Option(metavar="INDEX", help="Print the log of the parameter server shard with this index."),
+    ] = None
+    aggregator: Annotated[
+        bool,
+        typer.Option(
+            "--aggregator",
+            help="Print the log of the aggregator (the job's parameter server). This is the default.",
+        ),
+    ] = False
+    everyone: Annotated[
+        bool,
+        typer.Option(
+            "--all", help="Print the logs of all of the job's processes, prefixing each line with its source."
+        ),
+    ] = False
+    attempt: Annotated[
+        int | None,
+        typer.Option(
+            metavar="NUMBER",
+            help="Print the log of this attempt. A process starts as attempt 1, and each restart adds 1. "
+            "(default: the latest)",
+        ),
+    ] = None
+    previous: Annotated[
+        bool,
+        typer.Option("--previous", "-p", help="Print the log from before the process was last restarted."),
+    ] = False
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Stream the log, and wait for pods that start later.")
+    ] = False
 
     def check(self) -> None:
         """Raise BackupSyncError if mutually exclusive options are set."""
@@ -59,15 +88,69 @@ class LogOptions(Struct, frozen=True):
         return "aggregator" if self.rank is None else "worker"
 
     @property
-    def index(self) -> int | None:
+    def rank_or_shard(self) -> int | None:
         """The rank given with `--rank`, or the index given with `--shard`; None if neither was given."""
         return self.rank if self.shard is None else self.shard
+
+
+class ModelOptions(NamedTuple):
+    """The options of `backupsync get-model` that are arguments of `Client.get_model`."""
+
+    averaged: Annotated[
+        bool,
+        typer.Option(
+            "--ema",
+            help="Also download the exponential moving average (EMA) of the weights, as "
+            "model-ema.safetensors.",
+        ),
+    ] = False
+    best: Annotated[
+        bool,
+        typer.Option(
+            "--best", help="Download the model with the best evaluation result, as model-best.safetensors."
+        ),
+    ] = False
+    iteration: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=0,
+            help="Download the model in the checkpoint of this iteration; see `backupsync checkpoints`.",
+        ),
+    ] = None
+    overwrite: Overwrite = False
+    image: ReaderImage = None
+
+
+class DeleteOptions(NamedTuple):
+    """The options of `backupsync delete`."""
+
+    checkpoints: Annotated[
+        bool, typer.Option("--checkpoints", help="Also delete the job's checkpoints and models.")
+    ] = False
+    all_runs: Annotated[
+        bool,
+        typer.Option(
+            "--all-runs",
+            help="With --checkpoints, also delete the models of earlier jobs with this name, which share the "
+            "volume (cluster only).",
+        ),
+    ] = False
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait until the job and its pods are gone (cluster only).")
+    ] = False
+    timeout: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS", help="Maximum time to wait for the deletion with --wait. (default: no limit)"
+        ),
+    ] = None
 
 
 class Backend(Protocol):
     """What the commands can do with jobs, locally or on a cluster. Failures raise BackupSyncError."""
 
-    def list(self, *, all_namespaces: bool) -> CommandResult:
+    def list_jobs(self, *, all_namespaces: bool) -> CommandResult:
         """List the jobs."""
 
     def status(self, job: str, *, follow: bool) -> CommandResult:
@@ -76,7 +159,7 @@ class Backend(Protocol):
     def events(self, job: str) -> CommandResult:
         """List a job's events in order."""
 
-    def explain(self, job: str) -> CommandResult:
+    def explain(self, job: str) -> Sequence[str]:
         """Return all details of a job's state, as the result of `backupsync explain -o json`."""
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
@@ -85,8 +168,8 @@ class Backend(Protocol):
     def print_logs(self, job: str, choice: LogOptions, output: Output) -> None:
         """Print or stream a job's logs."""
 
-    def metrics(self, job: str) -> CommandResult:
-        """List a job's /metrics endpoints."""
+    def metrics_targets(self, job: str) -> list[dict[str, Any]]:
+        """Return the /metrics endpoints of a job's processes as Prometheus file_sd targets."""
 
     def trace_stats(self, job: str) -> TraceStats:
         """Measure step times and gradient noise from the job's trace (its log of gradients and updates)."""
@@ -97,17 +180,7 @@ class Backend(Protocol):
     def is_starting(self, job: str) -> bool:
         """Whether the job is still waiting to start training."""
 
-    def get_model(
-        self,
-        job: str,
-        out: Path,
-        *,
-        averaged: bool,
-        best: bool,
-        iteration: int | None,
-        overwrite: bool,
-        image: str | None,
-    ) -> Sequence[Path]:
+    def get_model(self, job: str, out: Path, choice: ModelOptions) -> Sequence[Path]:
         """Write a job's model to the directory `out` as `get-model` does, and return the files."""
 
     def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
@@ -116,25 +189,8 @@ class Backend(Protocol):
     def suspend(self, job: str, *, wanted: bool) -> CommandResult:
         """Suspend a job if `wanted` is true, or resume it if it is false."""
 
-    def delete(
-        self, job: str, *, checkpoints: bool, all_runs: bool, wait: bool, timeout: float | None
-    ) -> CommandResult:
+    def delete(self, job: str, choice: DeleteOptions) -> CommandResult:
         """Delete a job as `backupsync delete` does."""
-
-
-def explain_result(job: str, lines: list[str]) -> CommandResult:
-    """Wrap the lines that explain a job's state as the text and JSON result of `backupsync explain`."""
-    return CommandResult(text=lines, data={"job": job, "reasons": lines})
-
-
-def metrics_result(targets: list[dict[str, Any]]) -> CommandResult:
-    """Build the result of `metrics`: URLs as text, Prometheus `file_sd` targets as JSON."""
-    text = []
-    for target in targets:
-        labels = target["labels"]
-        source = f"{labels['role']} {labels.get('rank', '')}".rstrip()
-        text.append(f"http://{target['targets'][0]}/metrics  {source}")
-    return CommandResult(text=text, data=targets)
 
 
 def describe_suspension(job: str, flags: str, *, before: bool, wanted: bool, refusal: str) -> str:

@@ -9,78 +9,22 @@ from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from typing import Annotated, Any, Concatenate, Final, ParamSpec
 
-import typer
-
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.operating_system import require_linux
 from backupsync_client.cli.backend import Backend
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.local_backend import LocalBackend, job_directories
-from backupsync_client.cli.options import PANEL, StateDir, option_group, options_of
+from backupsync_client.cli.options import StateDir, backend_option, option_group, options_of
 from backupsync_client.local.state_directory import state_root
 
 P = ParamSpec("P")
-
-
 TARGET_VARIABLE: Final = "BACKUPSYNC_TARGET"
-
-
-LocalOption = Annotated[
+_Local = Annotated[
     bool,
-    typer.Option(
+    backend_option(
         "--local",
-        rich_help_panel=PANEL,
         help="Look for jobs on this machine (started with `backupsync run`) instead of on a cluster.",
     ),
-]
-ClusterOption = Annotated[
-    bool,
-    typer.Option(
-        "--cluster",
-        rich_help_panel=PANEL,
-        help="Look for jobs on the cluster of the current kubeconfig context.",
-    ),
-]
-ContextOption = Annotated[
-    str | None,
-    typer.Option(
-        "--context", metavar="CONTEXT", rich_help_panel=PANEL, help="Name of the kubeconfig context to use."
-    ),
-]
-KubeconfigOption = Annotated[
-    str | None,
-    typer.Option(
-        "--kubeconfig",
-        metavar="FILE",
-        rich_help_panel=PANEL,
-        help="Path to the kubeconfig file. (default: $KUBECONFIG, then ~/.kube/config, then the pod's "
-        "service account)",
-    ),
-]
-NamespaceOption = Annotated[
-    str | None,
-    typer.Option(
-        "--namespace",
-        "-n",
-        metavar="NAMESPACE",
-        rich_help_panel=PANEL,
-        help="Kubernetes namespace to use. (default: the context's namespace)",
-    ),
-]
-AsOption = Annotated[
-    str | None,
-    typer.Option(
-        "--as", metavar="USER", rich_help_panel=PANEL, help="User or service account to impersonate."
-    ),
-]
-AsGroupOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--as-group", metavar="GROUP", rich_help_panel=PANEL, help="Group to impersonate; can be repeated."
-    ),
-]
-AsUidOption = Annotated[
-    str | None, typer.Option("--as-uid", metavar="UID", rich_help_panel=PANEL, help="UID to impersonate.")
 ]
 
 
@@ -120,26 +64,20 @@ def with_cluster_default(command: Callable[Concatenate[Backend, P], None]) -> Ca
 
 def with_cluster(command: Callable[Concatenate[ClusterBackend, P], None]) -> Callable[..., None]:
     """Like `with_backend`, for a command that works only on a cluster."""
-    return _with_options(command, _cluster)
+    return _with_options(command, ClusterBackend)
 
 
+@option_group("remote", ClusterBackend)
 def select_backend(
     *,
-    local: LocalOption = False,
+    local: _Local = False,
     state_dir: StateDir = None,
-    cluster: ClusterOption = False,
-    context: ContextOption = None,
-    kubeconfig: KubeconfigOption = None,
-    namespace: NamespaceOption = None,
-    as_user: AsOption = None,
-    as_group: AsGroupOption = None,
-    as_uid: AsUidOption = None,
+    remote: ClusterBackend,
     fallback: str = "",
     environment: Mapping[str, str] = os.environ,
 ) -> Backend:
     """Return the backend that the options choose, or else $BACKUPSYNC_TARGET, or else `fallback`."""
-    remote = _cluster(cluster, context, kubeconfig, namespace, as_user, as_group, as_uid)
-    cluster_flags = ["--cluster"] if cluster else remote.arguments
+    cluster_flags = ["--cluster"] if remote.cluster else remote.arguments
     if cluster_flags and (local or state_dir is not None):
         local_flag = "--local" if local else "--state-dir"
         raise BackupSyncError(
@@ -164,18 +102,6 @@ def select_backend(
         f"context, or --context CONTEXT for another; to set a default, export {TARGET_VARIABLE}=local or "
         f"{TARGET_VARIABLE}=cluster"
     )
-
-
-def _cluster(
-    cluster: ClusterOption = False,  # noqa: ARG001 -- accepted for symmetry with the other commands
-    context: ContextOption = None,
-    kubeconfig: KubeconfigOption = None,
-    namespace: NamespaceOption = None,
-    as_user: AsOption = None,
-    as_group: AsGroupOption = None,
-    as_uid: AsUidOption = None,
-) -> ClusterBackend:
-    return ClusterBackend(context, kubeconfig, namespace, as_user, tuple(as_group or ()), as_uid)
 
 
 def _with_options(command: Callable[..., None], select: Callable[..., Backend]) -> Callable[..., None]:

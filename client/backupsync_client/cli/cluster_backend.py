@@ -7,11 +7,10 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
-from msgspec import Struct, structs
-from msgspec.structs import asdict
+from msgspec import structs
 from rich.console import Group, RenderableType
 from rich.text import Text
 
@@ -21,39 +20,67 @@ from backupsync.spec.store_urls import is_store_url
 from backupsync.trace import read_trace
 from backupsync_client.cli.backend import (
     CommandResult,
+    DeleteOptions,
     LogOptions,
+    ModelOptions,
     delete_result,
     describe_suspension,
-    explain_result,
-    metrics_result,
 )
 from backupsync_client.cli.cluster_status import ENDED, event_line, follow_job, render_job, render_jobs
-from backupsync_client.cli.options import Output
+from backupsync_client.cli.options import Output, backend_option
 from backupsync_client.cli.output import print_json_line, print_message, print_warning
-from backupsync_client.cluster import ClusterError, Job, LogLine, NotFound
+from backupsync_client.cluster import Client, ClusterError, Job, LogLine, NotFound
 from backupsync_client.cluster.outdated_model import better_model_note
-
-if TYPE_CHECKING:
-    from backupsync_client.cluster import Client
 
 _COLOURS: Final = ("cyan", "magenta", "blue", "yellow", "green", "red")
 
 
-class ClusterBackend(Struct, frozen=True):
+class ClusterBackend(NamedTuple):
     """Runs the CLI's commands on the Kubernetes cluster that the kubeconfig options select."""
 
-    context: str | None = None
-    kubeconfig: str | None = None
-    namespace: str | None = None
-    as_user: str | None = None
-    as_groups: Sequence[str] = ()
-    as_uid: str | None = None
+    cluster: Annotated[
+        bool,
+        backend_option("--cluster", help="Look for jobs on the cluster of the current kubeconfig context."),
+    ] = False
+    context: Annotated[
+        str | None,
+        backend_option("--context", metavar="CONTEXT", help="Name of the kubeconfig context to use."),
+    ] = None
+    kubeconfig: Annotated[
+        str | None,
+        backend_option(
+            metavar="FILE",
+            help="Path to the kubeconfig file. (default: $KUBECONFIG, then ~/.kube/config, then the pod's "
+            "service account)",
+        ),
+    ] = None
+    namespace: Annotated[
+        str | None,
+        backend_option(
+            "--namespace",
+            "-n",
+            metavar="NAMESPACE",
+            help="Kubernetes namespace to use. (default: the context's namespace)",
+        ),
+    ] = None
+    as_user: Annotated[
+        str | None, backend_option("--as", metavar="USER", help="User or service account to impersonate.")
+    ] = None
+    as_group: Annotated[
+        list[str] | None, backend_option(metavar="GROUP", help="Group to impersonate; can be repeated.")
+    ] = None
+    as_uid: Annotated[str | None, backend_option(metavar="UID", help="UID to impersonate.")] = None
 
-    def client(self, *, announce: bool = False) -> "Client":
+    def client(self, *, announce: bool = False) -> Client:
         """Create a client. A command that changes something must `announce` its context and namespace."""
-        from backupsync_client.cluster import Client  # noqa: PLC0415
-
-        client = Client(**asdict(self))
+        client = Client(
+            context=self.context,
+            kubeconfig=self.kubeconfig,
+            namespace=self.namespace,
+            as_user=self.as_user,
+            as_groups=self.as_group or (),
+            as_uid=self.as_uid,
+        )
         if announce:
             print_message(f"using context {client.context}, namespace {client.namespace}")
         return client
@@ -63,7 +90,7 @@ class ClusterBackend(Struct, frozen=True):
         """The user's options that select the cluster, such as `--context`, each followed by its value."""
         pairs = [("--context", self.context), ("--kubeconfig", self.kubeconfig), ("-n", self.namespace)]
         pairs += [("--as", self.as_user), ("--as-uid", self.as_uid)]
-        pairs += [("--as-group", group) for group in self.as_groups]
+        pairs += [("--as-group", group) for group in self.as_group or ()]
         return [word for option, value in pairs if value is not None for word in (option, value)]
 
     @property
@@ -72,7 +99,7 @@ class ClusterBackend(Struct, frozen=True):
         join = subprocess.list2cmdline if sys.platform == "win32" else shlex.join
         return join(self.arguments) or "--cluster"
 
-    def list(self, *, all_namespaces: bool) -> CommandResult:
+    def list_jobs(self, *, all_namespaces: bool) -> CommandResult:
         """List the jobs of one namespace, or of all."""
         with self.client() as client:
             jobs = client.list(all_namespaces=all_namespaces)
@@ -98,10 +125,10 @@ class ClusterBackend(Struct, frozen=True):
             events = client.events(job)
         return CommandResult(text=[event_line(event) for event in events], data=events)
 
-    def explain(self, job: str) -> CommandResult:
+    def explain(self, job: str) -> Sequence[str]:
         """Return lines that explain a job's state, from its conditions, pods, events and the operator."""
         with self.client() as client:
-            return explain_result(job, [*client.explain(job)])
+            return client.explain(job)
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
         """Return the lines that `backupsync explain` prints about a job."""
@@ -111,12 +138,27 @@ class ClusterBackend(Struct, frozen=True):
     def print_logs(self, job: str, choice: LogOptions, output: Output) -> None:
         """Print the logs of the job's pods that `choice` selects, as text or JSON according to `output`."""
         with self.client() as client:
-            _print_logs(client, job, choice, output)
+            lines = client.logs(
+                job,
+                rank=choice.rank_or_shard,
+                role=choice.role,
+                attempt=choice.attempt,
+                previous=choice.previous,
+                follow=choice.follow,
+            )
+            for line in lines:
+                if output is Output.JSON:
+                    print_json_line(line)
+                else:
+                    typer.echo(_text_of(job, line, names_pod=choice.everyone))
 
-    def metrics(self, job: str) -> CommandResult:
+    def metrics_targets(self, job: str) -> list[dict[str, Any]]:
         """List the /metrics endpoints of the running pods."""
         with self.client() as client:
-            return metrics_result(metrics_targets(client, job))
+            endpoints = client.endpoints(job)
+        if not endpoints:
+            raise ClusterError(f"job {job}: has no running pods, so no metrics are served")
+        return [{"targets": [f"{pod.address}:{pod.port}"], "labels": pod.labels} for pod in endpoints]
 
     def trace_stats(self, job: str) -> TraceStats:
         """Measure step times and the gradient noise scale from the job's trace, to advise on its size."""
@@ -137,30 +179,11 @@ class ClusterBackend(Struct, frozen=True):
         with self.client() as client:
             return client.get(job).state in ("Pending", "Queued")
 
-    def get_model(
-        self,
-        job: str,
-        out: Path,
-        *,
-        averaged: bool,
-        best: bool,
-        iteration: int | None,
-        overwrite: bool,
-        image: str | None,
-    ) -> Sequence[Path]:
+    def get_model(self, job: str, out: Path, choice: ModelOptions) -> Sequence[Path]:
         """Download a job's model to the directory `out`, and return the files."""
         with self.client() as client:
-            files = client.get_model(
-                job,
-                out,
-                averaged=averaged,
-                best=best,
-                iteration=iteration,
-                overwrite=overwrite,
-                image=image,
-                warn=print_warning,
-            )
-            if iteration is not None:
+            files = client.get_model(job, out, **choice._asdict(), warn=print_warning)
+            if choice.iteration is not None:
                 return files
             with suppress(ClusterError):  # only its volume may remain
                 progress = client.get(job).progress
@@ -185,17 +208,16 @@ class ClusterBackend(Struct, frozen=True):
         message = describe_suspension(job, self.flags, before=before, wanted=wanted, refusal=refusal)
         return structs.replace(_changed(changed, message), code=1 if wanted and refusal else 0)
 
-    def delete(
-        self, job: str, *, checkpoints: bool, all_runs: bool, wait: bool, timeout: float | None
-    ) -> CommandResult:
+    def delete(self, job: str, choice: DeleteOptions) -> CommandResult:
         """Delete the job, and return a result that says where any checkpoints remain."""
         with self.client(announce=True) as client:
             path = ""
             with suppress(NotFound):  # only its volume may remain
                 path = client.get(job).checkpoint_path
-            claim = client.delete(job, checkpoints=checkpoints, all_runs=all_runs, wait=wait, timeout=timeout)
+            claim = client.delete(job, **choice._asdict())
         if is_store_url(path):
-            return delete_result(job, f"{path}; delete them with the store's tools" if checkpoints else path)
+            remedy = "; delete them with the store's tools" if choice.checkpoints else ""
+            return delete_result(job, path + remedy)
         return delete_result(job, f"PersistentVolumeClaim {claim}" if claim else "")
 
 
@@ -208,41 +230,10 @@ def _changed(job: Job, change: str) -> CommandResult:
     return CommandResult(text=[f"job {job.name}: {change}"], data=job)
 
 
-def metrics_targets(client: "Client", name: str) -> list[dict[str, Any]]:
-    """Return the /metrics endpoints of the running pods as Prometheus file_sd targets."""
-    targets = [
-        {"targets": [f"{endpoint.address}:{endpoint.port}"], "labels": endpoint.labels}
-        for endpoint in client.endpoints(name)
-    ]
-    if not targets:
-        raise ClusterError(f"job {name}: has no running pods, so no metrics are served")
-    return targets
-
-
-def _print_logs(client: "Client", job: str, choice: LogOptions, output: Output) -> None:
-    lines = client.logs(
-        job,
-        rank=choice.index,
-        role=choice.role,
-        attempt=choice.attempt,
-        previous=choice.previous,
-        follow=choice.follow,
-    )
-    for line in lines:
-        if output is Output.JSON:
-            print_json_line(line)
-        elif choice.everyone:
-            _print_prefixed(job, line)
-        else:
-            typer.echo(_text_of(line))
-
-
-def _print_prefixed(job: str, line: LogLine) -> None:
-    """Print a line prefixed with its pod's name, coloured by rank on a terminal."""
+def _text_of(job: str, line: LogLine, *, names_pod: bool) -> str:
+    text = f"[init container {line.init_container}] {line.text}" if line.init_container else line.text
+    if not names_pod:
+        return text
     source = line.pod.removeprefix(f"{job}-")
     colour = _COLOURS[line.rank % len(_COLOURS)] if line.role in ("worker", "shard") else "white"
-    typer.echo(typer.style(f"{source:<14} | ", fg=colour) + _text_of(line))
-
-
-def _text_of(line: LogLine) -> str:
-    return f"[init container {line.init_container}] {line.text}" if line.init_container else line.text
+    return typer.style(f"{source:<14} | ", fg=colour) + text

@@ -27,11 +27,11 @@ from backupsync.spec.validation import remedy_of
 from backupsync.trace import read_trace
 from backupsync_client.cli.backend import (
     CommandResult,
+    DeleteOptions,
     LogOptions,
+    ModelOptions,
     delete_result,
     describe_suspension,
-    explain_result,
-    metrics_result,
 )
 from backupsync_client.cli.options import Output
 from backupsync_client.cli.output import event_to_json, print_message, print_warning
@@ -46,31 +46,18 @@ from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import read_details
 from backupsync_client.local.progress.reporters import event_line
 from backupsync_client.local.progress.status import render_status
-from backupsync_client.local.state_directory import FINISHED, JobDirectory, local_options, status_document
+from backupsync_client.local.state_directory import (
+    FINISHED,
+    JobDirectory,
+    RunSettings,
+    local_options,
+    status_document,
+)
 from backupsync_client.local.validation import validate_update
 from backupsync_client.retired_jobs import RETIRED_ROLE
 
 _LOG_PIECE_BYTES: Final = 1 << 20
 """How much of a log is read at a time, since a program can print more than fits in memory."""
-
-
-def print_local_logs(directory: JobDirectory, choice: LogOptions, output: Output) -> None:
-    """Print the selected logs. Raises BackupSyncError if there are none."""
-    if output is Output.JSON:
-        raise BackupSyncError(
-            "logs: -o json works only for jobs on a cluster; for local JSON logs, use `backupsync run "
-            "--log-format json`"
-        )
-    if choice.role is not None:
-        path = _log_file(directory, choice.role, choice.index, choice.attempt, choice.previous)
-        _print_one(directory, path, choice.follow)
-        return
-    if choice.attempt is not None or choice.previous:
-        raise BackupSyncError(
-            "logs: --all prints only the latest logs; to read a log from before a restart, pass --rank, "
-            "--shard or --aggregator"
-        )
-    _print_all(directory, choice.follow)
 
 
 def _log_file(
@@ -188,7 +175,7 @@ class LocalBackend(Struct, frozen=True):
         directory.require()
         return directory
 
-    def list(self, *, all_namespaces: bool) -> CommandResult:
+    def list_jobs(self, *, all_namespaces: bool) -> CommandResult:
         """List the jobs in the local state directory."""
         if all_namespaces:
             raise BackupSyncError(
@@ -237,9 +224,9 @@ class LocalBackend(Struct, frozen=True):
             text=[event_line(event) for event in events], data=[event_to_json(event) for event in events]
         )
 
-    def explain(self, job: str) -> CommandResult:
+    def explain(self, job: str) -> Sequence[str]:
         """Explain the job's state."""
-        return explain_result(job, detail_lines(self._details(job)))
+        return detail_lines(self._details(job))
 
     def describe(self, job: str, *, everything: bool) -> Sequence[str]:
         """Return the lines that `backupsync explain` prints about a job."""
@@ -251,11 +238,38 @@ class LocalBackend(Struct, frozen=True):
 
     def print_logs(self, job: str, choice: LogOptions, output: Output) -> None:
         """Print the log files of a local job's processes that `choice` selects."""
-        print_local_logs(self.job(job), choice, output)
+        directory = self.job(job)
+        if output is Output.JSON:
+            raise BackupSyncError(
+                "logs: -o json works only for jobs on a cluster; for local JSON logs, use `backupsync run "
+                "--log-format json`"
+            )
+        if choice.role is not None:
+            path = _log_file(directory, choice.role, choice.rank_or_shard, choice.attempt, choice.previous)
+            _print_one(directory, path, choice.follow)
+            return
+        if choice.attempt is not None or choice.previous:
+            raise BackupSyncError(
+                "logs: --all prints only the latest logs; to read a log from before a restart, pass --rank, "
+                "--shard or --aggregator"
+            )
+        _print_all(directory, choice.follow)
 
-    def metrics(self, job: str) -> CommandResult:
+    def metrics_targets(self, job: str) -> list[dict[str, Any]]:
         """List the Prometheus /metrics endpoints of a running job's aggregator and workers."""
-        return metrics_result(metrics_targets(self.job(job)))
+        directory = self.job(job)
+        if directory.lock.holder() is None:
+            raise BackupSyncError(f"job {job}: is not running, so no metrics are served")
+        current = directory.read_status()
+        targets: list[dict[str, Any]] = []
+        epoch = current.aggregator.attempt
+        if (port := read_port(directory.http_file(epoch), epoch)) is not None:
+            targets.append(_target(job, port, ReplicaId("aggregator", 0, epoch)))
+        for member in current.members:
+            if (port := read_port(directory.metrics_file(member.rank, member.id.attempt))) is not None:
+                replica = ReplicaId("worker", member.rank, member.attempt)
+                targets.append(_target(job, port, replica))
+        return targets
 
     def trace_stats(self, job: str) -> TraceStats:
         """Measure step times and gradient noise from the trace, with the job's current manifest."""
@@ -279,50 +293,42 @@ class LocalBackend(Struct, frozen=True):
         directory = self.job(job)
         return directory.lock.holder() is not None and not directory.read_status().begun
 
-    def get_model(
-        self,
-        job: str,
-        out: Path,
-        *,
-        averaged: bool,
-        best: bool,
-        iteration: int | None,
-        overwrite: bool,
-        image: str | None,
-    ) -> Sequence[Path]:
-        """Copy the job's model from its checkpoint directory or object store to `out`; return the files."""
+    def settings_for_checkpoints(self, job: str, image: str | None, what: str) -> RunSettings:
+        """Return the settings of a job whose checkpoints can be read; `what` a DDP script saves instead."""
         if image is not None:
             raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
         directory = self.job(job)
+        settings = directory.read_settings()
         if directory.read_job().spec.is_ddp or directory.is_retired:
             raise BackupSyncError(
-                f"job {job}: its script saves the model itself, and ran in "
-                f"{directory.read_settings().working_directory}"
+                f"job {job}: its script saves {what}, and ran in {settings.working_directory}"
             )
+        checkpoint_ownership.check_not_taken_over(settings.checkpoint_directory, settings.uid, f"job {job}")
+        return settings
+
+    def get_model(self, job: str, out: Path, choice: ModelOptions) -> Sequence[Path]:
+        """Copy the job's model from its checkpoint directory or object store to `out`; return the files."""
+        settings = self.settings_for_checkpoints(job, choice.image, "the model itself")
+        directory = self.job(job)
         status = directory.read_status()
-        if best:
+        if choice.best:
             kind = "best"
         elif status.trained:
             kind = "finished"
         else:
             kind = "newest"
-        settings = directory.read_settings()
-        checkpoint_ownership.check_not_taken_over(settings.checkpoint_directory, settings.uid, f"job {job}")
-        request = ModelRequest(
-            out,
-            averaged,
-            settings.uid,
-            overwrite,
-            lambda text: print_warning(f"job {job}: {text}"),
-            iteration,
-        )
+
+        def warn(text: str) -> None:
+            print_warning(f"job {job}: {text}")
+
+        request = ModelRequest(out, choice.averaged, settings.uid, choice.overwrite, warn, choice.iteration)
         files = fetch_stored(settings.checkpoint_directory, kind, request)
-        if iteration is not None:
+        if choice.iteration is not None:
             return files
         reached = status.progress.iteration if status.progress else 0
         is_running = status.active and directory.lock.holder() is not None
         if warning := outdated_model_warning(files[0], reached, is_running=is_running):
-            request.warn(warning)
+            warn(warning)
         if note := better_model_note(files[0], status.progress.best if status.progress else None):
             print_message(note)
         return files
@@ -350,18 +356,9 @@ class LocalBackend(Struct, frozen=True):
         message = describe_suspension(job, self.flags, before=before, wanted=wanted, refusal=refusal)
         return structs.replace(_changed(changed, message), code=1 if wanted and refusal else 0)
 
-    def delete(
-        self,
-        job: str,
-        *,
-        checkpoints: bool,
-        all_runs: bool,  # noqa: ARG002
-        wait: bool,  # noqa: ARG002
-        timeout: float | None,  # noqa: ARG002
-    ) -> CommandResult:
+    def delete(self, job: str, choice: DeleteOptions) -> CommandResult:
         """Delete a stopped job. That is immediate, and a local checkpoint directory holds only one run."""
-        path = delete(self.job(job), checkpoints)
-        return delete_result(job, str(path or ""))
+        return delete_result(job, str(_delete(self.job(job), choice.checkpoints) or ""))
 
 
 def job_directories(root: Path) -> Iterator[JobDirectory]:
@@ -399,7 +396,7 @@ def edit_spec(directory: JobDirectory, section: str, values: dict[str, Any]) -> 
     return job
 
 
-def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
+def _delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
     """Delete a stopped job's state, and return the location of its checkpoints if they are kept."""
     name = directory.name
     pid = directory.lock.holder()
@@ -435,22 +432,6 @@ def delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
     if is_deleted or checkpoint_ownership.taken_over_by(address, facts.uid):
         return None
     return path if exists(path) else None
-
-
-def metrics_targets(directory: JobDirectory) -> list[dict[str, Any]]:
-    """Return the /metrics endpoints of a running job's processes as Prometheus file_sd targets."""
-    if directory.lock.holder() is None:
-        raise BackupSyncError(f"job {directory.name}: is not running, so no metrics are served")
-    current = directory.read_status()
-    targets: list[dict[str, Any]] = []
-    epoch = current.aggregator.attempt
-    if (port := read_port(directory.http_file(epoch), epoch)) is not None:
-        targets.append(_target(directory.name, port, ReplicaId("aggregator", 0, epoch)))
-    for member in current.members:
-        if (port := read_port(directory.metrics_file(member.rank, member.id.attempt))) is not None:
-            replica = ReplicaId("worker", member.rank, member.attempt)
-            targets.append(_target(directory.name, port, replica))
-    return targets
 
 
 def _target(job: str, port: int, replica: ReplicaId) -> dict[str, Any]:

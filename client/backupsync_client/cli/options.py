@@ -3,9 +3,10 @@
 import inspect
 from collections.abc import Callable, Sequence
 from enum import StrEnum
+from functools import partial
 from itertools import combinations
 from pathlib import Path
-from typing import Annotated, Any, Final, get_origin
+from typing import Annotated, Any, Final, TypeVar, get_origin
 
 import typer
 
@@ -14,6 +15,8 @@ from backupsync_client.console import print_text
 
 PANEL: Final = "Backend options"
 """Help panel of the options that select local jobs or a cluster."""
+backend_option: Final = partial(typer.Option, rich_help_panel=PANEL)
+_Result = TypeVar("_Result")
 
 
 class Output(StrEnum):
@@ -63,10 +66,9 @@ ReaderImage = Annotated[
 ]
 StateDir = Annotated[
     Path | None,
-    typer.Option(
+    backend_option(
         "--state-dir",
         metavar="DIRECTORY",
-        rich_help_panel=PANEL,
         help="Directory that stores the state of local jobs. (default: $BACKUPSYNC_HOME, then "
         "$XDG_STATE_HOME/backupsync, then ~/.local/state/backupsync)",
     ),
@@ -97,14 +99,14 @@ def options_of(build: Callable[..., object]) -> dict[str, inspect.Parameter]:
 
 def option_group(
     name: str, build: Callable[..., object]
-) -> Callable[[Callable[..., None]], Callable[..., None]]:
+) -> Callable[[Callable[..., _Result]], Callable[..., _Result]]:
     """Replace a command's parameter `name` by the options of `build`, whose result it then receives."""
     options = options_of(build)
 
-    def decorate(command: Callable[..., None]) -> Callable[..., None]:
-        def call(**given: Any) -> None:
+    def decorate(command: Callable[..., _Result]) -> Callable[..., _Result]:
+        def call(**given: Any) -> _Result:
             given[name] = build(**{option: given.pop(option) for option in options})
-            command(**given)
+            return command(**given)
 
         parameters: list[inspect.Parameter] = []
         for parameter in inspect.signature(command).parameters.values():

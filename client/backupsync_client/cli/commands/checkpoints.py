@@ -17,21 +17,21 @@ from backupsync.errors import BackupSyncError
 from backupsync.runtime.file_status import is_dir
 from backupsync.runtime.formatting import format_size
 from backupsync.spec.store_urls import is_store_url, store_url_problem
-from backupsync_client.cli.backend import Backend, CommandResult
+from backupsync_client.cli.backend import Backend, CommandResult, ModelOptions
 from backupsync_client.cli.backend_selection import with_cluster_default
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.local_backend import LocalBackend
-from backupsync_client.cli.options import JobName, Output, OutputOption, Overwrite, ReaderImage
+from backupsync_client.cli.options import JobName, Output, OutputOption, ReaderImage, option_group
 from backupsync_client.cli.output import print_result
 from backupsync_client.cluster import Conflict, Run, SavedCheckpoint
 from backupsync_client.cluster.stored_run import stored_runs
 from backupsync_client.formatting import number
-from backupsync_client.local.checkpoint_ownership import check_not_taken_over
 
 _TIME: Final = "%Y-%m-%d %H:%M UTC"
 
 
 @with_cluster_default
+@option_group("choice", ModelOptions)
 def get_model(
     jobs: Backend,
     job: JobName,
@@ -42,30 +42,8 @@ def get_model(
             help="Directory or object store URL (such as s3://…) to save the model in.",
         ),
     ] = ".",
-    ema: Annotated[
-        bool,
-        typer.Option(
-            "--ema",
-            help="Also download the exponential moving average (EMA) of the weights, as "
-            "model-ema.safetensors.",
-        ),
-    ] = False,
-    best: Annotated[
-        bool,
-        typer.Option(
-            "--best", help="Download the model with the best evaluation result, as model-best.safetensors."
-        ),
-    ] = False,
-    iteration: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=0,
-            help="Download the model in the checkpoint of this iteration; see `backupsync checkpoints`.",
-        ),
-    ] = None,
-    overwrite: Overwrite = False,
-    image: ReaderImage = None,
+    *,
+    choice: ModelOptions,
     output: OutputOption = Output.TEXT,
 ) -> None:
     """Download a job's model as model.safetensors.
@@ -82,35 +60,28 @@ def get_model(
     the volume read-only and is as restricted as the job's pods. It is deleted even on Ctrl-C, and exits after
     an hour if this command is killed. For a job that was deleted, pass --image.
     """
-    if ema and best:
+    if choice.averaged and choice.best:
         raise BackupSyncError(
             "--ema and --best are mutually exclusive: if the job keeps a moving average of its weights, "
             "--best already downloads the averaged weights"
         )
-    if best and iteration is not None:
+    if choice.best and choice.iteration is not None:
         raise BackupSyncError(
-            f"--iteration {iteration} and --best each choose a model; pass only one of them"
+            f"--iteration {choice.iteration} and --best each choose a model; pass only one of them"
         )
     # Handle SIGTERM like Ctrl-C, so that the temporary pod is deleted.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     store = _store_at(str(out))
     sizes = {}
+    iteration = choice.iteration
     existing = set(store.names()) if store else {file.name for file in Path(out).glob("*.safetensors")}
     with tempfile.TemporaryDirectory(prefix="backupsync-") as staging:
-        fetch = partial(
-            jobs.get_model,
-            job,
-            averaged=ema,
-            best=best,
-            iteration=iteration,
-            overwrite=overwrite,
-            image=image,
-        )
+        fetch = partial(jobs.get_model, job, choice=choice)
         if store is None:
             files = fetch(Path(out))
         else:
-            models = [BEST] if best else [MODEL, *([AVERAGED] if ema else [])]
-            files = _fetch_for_store(fetch, store, () if overwrite else models, Path(staging))
+            models = [BEST] if choice.best else [MODEL, *([AVERAGED] if choice.averaged else [])]
+            files = _fetch_for_store(fetch, store, () if choice.overwrite else models, Path(staging))
         for file in files:
             iteration = model_iteration(file)
             if store:
@@ -203,15 +174,7 @@ def _local_runs(jobs: LocalBackend, job: str, remove: list[str] | None, image: s
             f"--remove {remove[0]}: a local job keeps no checkpoints of earlier jobs; to delete this one's, "
             f"run `backupsync delete {job} --local --checkpoints`"
         )
-    if image is not None:
-        raise BackupSyncError(f"--image {image}: applies only to a cluster; omit it with --local")
-    directory = jobs.job(job)
-    settings = directory.read_settings()
-    if directory.read_job().spec.is_ddp or directory.is_retired:
-        raise BackupSyncError(
-            f"job {job}: its script saves its own checkpoints, and ran in {settings.working_directory}"
-        )
-    check_not_taken_over(settings.checkpoint_directory, settings.uid, f"job {job}")
+    settings = jobs.settings_for_checkpoints(job, image, "its own checkpoints")
     return stored_runs(settings.checkpoint_directory, settings.uid)
 
 

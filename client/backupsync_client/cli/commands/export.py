@@ -12,7 +12,7 @@ import typer
 from backupsync.errors import BackupSyncError
 from backupsync.report.time_series import metric_samples
 from backupsync.trace import Header, Resumed, read_trace
-from backupsync_client.cli.backend import Backend
+from backupsync_client.cli.backend import Backend, CommandResult
 from backupsync_client.cli.backend_selection import with_backend, with_local_default
 from backupsync_client.cli.options import JobName, Output, OutputOption
 from backupsync_client.cli.output import print_message, print_result
@@ -90,7 +90,13 @@ def metrics(jobs: Backend, job: JobName, output: OutputOption = Output.TEXT) -> 
 
     With -o json, prints them as Prometheus file_sd targets.
     """
-    print_result(jobs.metrics(job), output)
+    targets = jobs.metrics_targets(job)
+    text = []
+    for target in targets:
+        labels = target["labels"]
+        source = f"{labels['role']} {labels.get('rank', '')}".rstrip()
+        text.append(f"http://{target['targets'][0]}/metrics  {source}")
+    print_result(CommandResult(text=text, data=targets), output)
 
 
 @with_local_default

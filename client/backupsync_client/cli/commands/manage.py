@@ -5,9 +5,9 @@ from typing import Annotated
 import typer
 
 from backupsync.errors import BackupSyncError
-from backupsync_client.cli.backend import Backend
+from backupsync_client.cli.backend import Backend, DeleteOptions
 from backupsync_client.cli.backend_selection import with_backend
-from backupsync_client.cli.options import JobName, Output, OutputOption
+from backupsync_client.cli.options import JobName, Output, OutputOption, option_group
 from backupsync_client.cli.output import print_result
 
 
@@ -54,37 +54,13 @@ def resume(jobs: Backend, job: JobName, output: OutputOption = Output.TEXT) -> N
 
 
 @with_backend
-def delete(
-    jobs: Backend,
-    job: JobName,
-    checkpoints: Annotated[
-        bool, typer.Option("--checkpoints", help="Also delete the job's checkpoints and models.")
-    ] = False,
-    all_runs: Annotated[
-        bool,
-        typer.Option(
-            "--all-runs",
-            help="With --checkpoints, also delete the models of earlier jobs with this name, which share the "
-            "volume (cluster only).",
-        ),
-    ] = False,
-    wait: Annotated[
-        bool, typer.Option("--wait", help="Wait until the job and its pods are gone (cluster only).")
-    ] = False,
-    timeout: Annotated[
-        float | None,
-        typer.Option(
-            metavar="SECONDS", help="Maximum time to wait for the deletion with --wait. (default: no limit)"
-        ),
-    ] = None,
-    output: OutputOption = Output.TEXT,
-) -> None:
+@option_group("choice", DeleteOptions)
+def delete(jobs: Backend, job: JobName, choice: DeleteOptions, output: OutputOption = Output.TEXT) -> None:
     """Delete a job, keeping its checkpoints by default.
 
     On a cluster, the job's pods are stopped, and files in an object store are always kept. A local job must
     be stopped first.
     """
-    if all_runs and not checkpoints:
+    if choice.all_runs and not choice.checkpoints:
         raise BackupSyncError("--all-runs applies only with --checkpoints; pass both, or neither")
-    result = jobs.delete(job, checkpoints=checkpoints, all_runs=all_runs, wait=wait, timeout=timeout)
-    print_result(result, output)
+    print_result(jobs.delete(job, choice), output)

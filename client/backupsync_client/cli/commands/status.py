@@ -1,4 +1,4 @@
-"""Commands that show the status of jobs: `status`, `list`, `events` and `explain`."""
+"""Commands that show the state of jobs: `status`, `list`, `events`, `explain` and `logs`."""
 
 import shutil
 import sys
@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
-from backupsync_client.cli.backend import Backend
+from backupsync_client.cli.backend import Backend, LogOptions
 from backupsync_client.cli.backend_selection import with_backend
-from backupsync_client.cli.options import JobName, Output, OutputOption
-from backupsync_client.cli.output import print_result
+from backupsync_client.cli.options import JobName, Output, OutputOption, option_group
+from backupsync_client.cli.output import print_json, print_result
 from backupsync_client.console import print_text
 from backupsync_client.formatting import wrap_lines
 
@@ -23,7 +23,7 @@ def list_jobs(
     output: OutputOption = Output.TEXT,
 ) -> None:
     """List jobs."""
-    print_result(jobs.list(all_namespaces=all_namespaces), output)
+    print_result(jobs.list_jobs(all_namespaces=all_namespaces), output)
 
 
 @with_backend
@@ -65,9 +65,17 @@ def explain(
     The first three lines say how the job is doing, why, and what happens next or what to do.
     """
     if output is Output.JSON:
-        print_result(jobs.explain(job), output)
+        print_json({"job": job, "reasons": jobs.explain(job)})
         return
     text = "\n".join(jobs.describe(job, everything=everything))
     if sys.stdout.isatty():  # in a pipe, `head -3` gets the whole answer
         text = "\n".join(wrap_lines(text, shutil.get_terminal_size().columns))
     print_text(text)
+
+
+@with_backend
+@option_group("choice", LogOptions)
+def logs(jobs: Backend, job: JobName, choice: LogOptions, output: OutputOption = Output.TEXT) -> None:
+    """Print the logs of a job's workers, parameter server or other processes."""
+    choice.check()
+    jobs.print_logs(job, choice, output)
