@@ -190,6 +190,11 @@ class TraceStats(NamedTuple):
     balancing: Estimate | None = None
     """What `minBatchSize` would save; None unless the job's report recommends it."""
 
+    @property
+    def is_on_one_host(self) -> bool:
+        """Whether the run is known to have used no network."""
+        return self.traffic is not None and self.traffic.one_host
+
 
 def read_trace_stats(lines: Iterable[Line], source: str, newest: BackupSyncJob | None = None) -> TraceStats:
     """Read the timings from a trace. Raises BackupSyncError, which names `source`, if it is unsuitable.

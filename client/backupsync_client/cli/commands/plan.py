@@ -7,7 +7,7 @@ the choice, and ends with the options from `plan_settings.py`. They need numpy, 
 import math
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
@@ -23,15 +23,12 @@ from backupsync_client.cli.job_source import JobSource
 from backupsync_client.cli.options import Output, OutputOption, PlotOption, SetOption, parse_overrides
 from backupsync_client.cli.output import print_json, print_message
 from backupsync_client.cli.validation import raise_problems, read_job
-from backupsync_client.console import print_text
 from backupsync_client.local.job_setup import RunOptions
 from backupsync_client.local.trial_run import TRIAL_UPDATES, run_trial
 from backupsync_client.local.validation import require_training_packages, torch_problems_in_fork
 from backupsync_client.local.virtual_time import virtual_profile
 
-if TYPE_CHECKING:
-    from backupsync.analysis.backup_advisor import Advice
-    from backupsync_client.cli.commands.plan_advice import Network
+# ruff: noqa: PLC0415
 
 _SLOWEST_LINK: Final = 0.0001
 """The lowest network speed that `backupsync plan --link` accepts, in Gbit/s."""
@@ -131,13 +128,32 @@ def plan(
             "--virtual; pass only one of them"
         )
     run = _analyze(jobs, job, trace, virtual, settings)
-    from backupsync_client.cli.commands.plan_advice import Network  # noqa: PLC0415
+    from backupsync_client.cli.commands.plan_advice import Network, advise_job
+    from backupsync_client.cli.commands.plan_choice import Plan
+    from backupsync_client.cli.commands.plan_output import print_plan
 
     network = Network(machines or len(run.stats.times), link, exchange, dedicated_shards)
-    advice = _advise(run, network, noise_scale)
+    if network.machines < 2:
+        raise BackupSyncError(
+            "a single worker cannot be split into workers and backup workers; pass --machines with the "
+            "number to plan for"
+        )
+    noise = run.noise_scale if noise_scale is None else min(noise_scale, MAX_NOISE_SCALE)
+    chosen = Plan(advise_job(run, network, float(network.machines) if noise is None else noise), run)
+    if noise is None:
+        print_message(
+            "the gradient noise scale (how many gradients are worth averaging) is unknown, so "
+            f"{network.machines} is assumed; set it with --noise-scale, or measure it in a run with at "
+            "least two gradients per update"
+        )
     if plot is not None:
-        _plot(advice, run, plot)
-    _print_advice(advice, run, network, output)
+        from backupsync_client.plotting import backup_advice
+
+        backup_advice.plot(chosen.advice, plot, chosen.recommended)
+    if output is Output.JSON:
+        print_json(chosen.advice)
+    else:
+        print_plan(chosen, network)
 
 
 def _check_numbers(noise_scale: float | None, exchange: float | None, link: float | None) -> None:
@@ -183,40 +199,3 @@ def _measure_trial(manifest: Path, changes: Overrides, virtual: Path | None) -> 
             job, manifest, Path(scratch), RunOptions(injection=profile, virtual=virtual is not None)
         )
         return read_trace_stats(lines, str(manifest), expected_job(job))
-
-
-def _advise(run: TraceStats, network: "Network", noise_scale: float | None) -> "Advice":
-    from backupsync_client.cli.commands.plan_advice import advise_job  # noqa: PLC0415
-
-    if network.machines < 2:
-        raise BackupSyncError(
-            "a single worker cannot be split into workers and backup workers; pass --machines with the "
-            "number to plan for"
-        )
-    noise = run.noise_scale if noise_scale is None else min(noise_scale, MAX_NOISE_SCALE)
-    advice = advise_job(run, network, float(network.machines) if noise is None else noise)
-    if noise is None:
-        print_message(
-            "the gradient noise scale (how many gradients are worth averaging) is unknown, so "
-            f"{network.machines} is assumed; set it with --noise-scale, or measure it in a run with at "
-            "least two gradients per update"
-        )
-    return advice
-
-
-def _plot(advice: "Advice", run: TraceStats, file: Path) -> None:
-    from backupsync_client.cli.commands.plan_choice import recommended  # noqa: PLC0415
-    from backupsync_client.plotting.backup_advice import plot  # noqa: PLC0415
-
-    plot(advice, file, recommended(advice, run))
-
-
-def _print_advice(advice: "Advice", run: TraceStats, network: "Network", output: Output) -> None:
-    from backupsync_client.cli.commands import plan_output  # noqa: PLC0415
-
-    if output is Output.JSON:
-        print_json(advice)
-        return
-    print_text("\n".join(plan_output.format_advice(advice, run)))
-    if hint := plan_output.network_hint(run, network):
-        print_message(f"\n{hint}")

@@ -36,7 +36,7 @@ class Network(NamedTuple):
 
     def is_one_host(self, run: TraceStats) -> bool:
         """Whether the analyzed run used a single host, and the user gave no other network to plan for."""
-        return self.measured and run.traffic is not None and run.traffic.one_host
+        return self.measured and run.is_on_one_host
 
 
 def advise_job(run: TraceStats, network: Network, noise_scale: float) -> Advice:

@@ -3,96 +3,101 @@
 from collections.abc import Iterator
 from typing import Final
 
-from backupsync.analysis.backup_advisor import Advice, LocalStepsAdvice, Split, exchange_seconds
+from backupsync.analysis.backup_advisor import LocalStepsAdvice, Split, exchange_seconds
 from backupsync.analysis.gradient_noise import MAX_NOISE_SCALE
 from backupsync.analysis.shard_advisor import ShardAdvice
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync.spec import suggestions
 from backupsync.spec.aggregation import MAX_WORKERS
 from backupsync_client.cli.commands.plan_advice import Network
-from backupsync_client.cli.commands.plan_choice import (
-    current_split,
-    drops_shards,
-    gets_auto_shards,
-    keeps_auto_shards,
-    optional_speedups,
-    planned_shards,
-    planned_steps,
-    prefers_balancing,
-    recommended,
-)
+from backupsync_client.cli.commands.plan_choice import Plan
 from backupsync_client.cli.commands.plan_settings import set_options
+from backupsync_client.cli.output import print_message
+from backupsync_client.console import print_text
 from backupsync_client.formatting import seconds
 
 _MAX_ROWS: Final = 12
 
 
-def format_advice(advice: Advice, run: TraceStats) -> Iterator[str]:
-    """Yield the lines of `backupsync plan`. The last has the `--set` options that apply them all."""
+def print_plan(plan: Plan, network: Network) -> None:
+    """Print the advice, and on stderr how the communication time was estimated."""
+    print_text("\n".join(_lines(plan)))
+    if hint := _network_hint(plan.run, network):
+        print_message(f"\n{hint}")
+
+
+def _lines(plan: Plan) -> Iterator[str]:
+    """Yield the advice. The last line has the `--set` options that apply all of it."""
+    advice = plan.advice
     noise = "too large to measure" if advice.noise_scale >= MAX_NOISE_SCALE else f"{advice.noise_scale:,.1f}"
     yield f"{advice.machines} machines, gradient noise scale {noise}\n"
     if advice.sharding is not None:
-        yield from _shards(advice.sharding, keeps_auto=keeps_auto_shards(advice, run))
-    yield from _splits(advice, run)
-    if not prefers_balancing(advice, run):
-        yield from _best_split(advice, run)
-    yield from _balancing(advice, run)
-    if drops_shards(advice, run):
+        yield from _shards(advice.sharding, keeps_auto=plan.keeps_auto_shards)
+    yield from _splits(plan)
+    if not plan.prefers_balancing:
+        yield from _best_split(plan)
+    yield from _balancing(plan)
+    if plan.drops_shards:
         yield "\nOn one machine the job needs no shards, because shared memory is faster."
     if advice.exchanging is not None:
-        yield from _local_steps(advice, advice.exchanging, run)
+        yield from _local_steps(plan, advice.exchanging)
     if advice.compression is not None:
         yield f"\nThe link is slow enough for {advice.compression}, which sends a quarter as many bytes."
-    if planned_shards(advice, run) > 1:
-        yield from _failover(run)
-    for field, effect in optional_speedups(advice, run).items():
-        yield f"\nWith {field}, {effect}. The times above omit this."
+    if plan.shards > 1:
+        yield from _failover(plan)
+    if plan.adds_adaptive_wait:
+        yield (
+            "\nWith aggregation.adaptiveWait, no gradient is dropped for being only just late. The times "
+            "above omit this."
+        )
     if advice.machines > MAX_WORKERS:
         yield f"\nA job runs at most {MAX_WORKERS} workers, so there are no settings for this plan."
-    elif options := set_options(advice, run):
+    elif options := set_options(plan):
         yield f"\n  {options}"
 
 
-def _splits(advice: Advice, run: TraceStats) -> Iterator[str]:
+def _splits(plan: Plan) -> Iterator[str]:
     """Yield the table of ways to split the machines into workers and backups, the recommended one first."""
-    best = recommended(advice, run)
-    current = current_split(advice, run)
+    best = plan.recommended
+    current = plan.current
     rate_heading = "" if best.learning_rate is None else "  learning rate"
     yield f"workers (N)  backups (b)  iteration time  progress/s  speedup{rate_heading}"
-    rows = _rows(advice, run)
+    rows = _rows(plan)
     for split in rows:
         rate = "" if split.learning_rate is None else f"{split.learning_rate:<13.3g}  "
         yield (
             f"{split.workers:>11} {split.backup_workers:>12} {seconds(split.iteration_seconds):>15} "
             f"{split.progress:>11.3g} {split.speed:>8.2f}  {rate}{_marks(split, best, current)}"
         ).rstrip()
-    if omitted := len(advice.divisions) - len(rows):
+    if omitted := len(plan.advice.divisions) - len(rows):
         yield f"    … and {omitted} more splits; use -o json to list them all"
 
 
-def _rows(advice: Advice, run: TraceStats) -> list[Split]:
-    best = recommended(advice, run)
+def _rows(plan: Plan) -> list[Split]:
+    advice = plan.advice
+    best = plan.recommended
     near = sorted(advice.divisions, key=lambda split: abs(split.workers - best.workers))[1:_MAX_ROWS]
-    shown = (*near, advice.divisions[0], current_split(advice, run), advice.best)
+    shown = (*near, advice.divisions[0], plan.current, advice.best)
     return [best, *(split for split in advice.divisions if split is not best and split in shown)]
 
 
-def _best_split(advice: Advice, run: TraceStats) -> Iterator[str]:
+def _best_split(plan: Plan) -> Iterator[str]:
     """Yield sentences on whether backup workers help the job, and whether to change their number."""
-    best = recommended(advice, run)
-    current = current_split(advice, run)
+    advice = plan.advice
+    best = plan.recommended
+    current = plan.current
     no_backups = advice.divisions[0]
-    rows = _rows(advice, run)
+    rows = _rows(plan)
     if advice.best is not no_backups:
         yield f"\n{advice.against(no_backups)}.".replace(": ", ":\n")
-    elif run.stats.adaptive_wait:
+    elif plan.run.stats.adaptive_wait:
         yield "\nNo worker is slow enough to be worth dropping, so adaptiveWait uses all gradients."
     else:
         yield (
             "\nBackup workers do not help here: the time saved by not waiting for slow workers does not "
             "make up for their dropped gradients."
         )
-        if suggestions.allows_adaptive_wait(run.job.spec):
+        if suggestions.allows_adaptive_wait(plan.spec):
             yield "With aggregation.adaptiveWait, their gradients count, and they cover a lost worker."
     if current is advice.best:
         yield "The job already uses this split into workers and backup workers: keep N and b."
@@ -104,16 +109,17 @@ def _best_split(advice: Advice, run: TraceStats) -> Iterator[str]:
         yield "Adding more backup workers than recommended would speed up training by less than 1 %."
 
 
-def _balancing(advice: Advice, run: TraceStats) -> Iterator[str]:
+def _balancing(plan: Plan) -> Iterator[str]:
     """Yield any advice to give slow workers smaller batches, and how that compares with backup workers."""
-    if run.balancing is None or advice.balancing is None:
+    advice = plan.advice
+    if plan.run.balancing is None or advice.balancing is None:
         return
-    yield f"\n{run.balancing.advice}."
+    yield f"\n{plan.run.balancing.advice}."
     speedup = f"That gives a speedup of {advice.balancing.speed:.2f}"
-    if planned_steps(advice, run) > 1:
+    if plan.steps > 1:
         yield "This plan needs local steps instead, which cannot be combined with it."
-    elif prefers_balancing(advice, run):
-        yield f"{speedup} with {recommended(advice, run).split}. The table is for equal batches."
+    elif plan.prefers_balancing:
+        yield f"{speedup} with {plan.recommended.split}. The table is for equal batches."
         if advice.best.speed > advice.balancing.speed:
             yield (
                 f"{advice.best.split} trains fewer examples per second, and is ahead only while the noise "
@@ -158,12 +164,12 @@ def _marks(row: object, best: object, current: object) -> str:
     return ", ".join(marks)
 
 
-def _failover(run: TraceStats) -> Iterator[str]:
+def _failover(plan: Plan) -> Iterator[str]:
     """Yield advice on how a job with shards survives a lost machine."""
-    spec = run.job.spec
+    spec = plan.spec
     if spec.has_program_optimizer and not spec.aggregation.shard_replicas:
         yield "\nIf the program's optimizer couples its tensors, as Lamb does, the job cannot have shards."
-    gets_mirrors = gets_auto_shards(run) and spec.aggregation.mirror_shards is None
+    gets_mirrors = plan.gets_auto_shards and spec.aggregation.mirror_shards is None
     if not (spec.has_mirrors or gets_mirrors):
         yield (
             "\nWith aggregation.mirrorShards, a lost shard does not send the job back to a checkpoint. "
@@ -173,8 +179,8 @@ def _failover(run: TraceStats) -> Iterator[str]:
     yield "\nIf the workers run on spot machines, keep the aggregator on a stable node, with a nodeSelector."
 
 
-def _local_steps(advice: Advice, steps_advice: LocalStepsAdvice, run: TraceStats) -> Iterator[str]:
-    spec = run.job.spec
+def _local_steps(plan: Plan, steps_advice: LocalStepsAdvice) -> Iterator[str]:
+    spec = plan.spec
     times = (
         f"\nOne training step takes {seconds(steps_advice.step_seconds)} and each round of communication "
         f"{seconds(steps_advice.exchange_seconds)}"
@@ -184,8 +190,8 @@ def _local_steps(advice: Advice, steps_advice: LocalStepsAdvice, run: TraceStats
         return
     speedup = f"which makes training about {steps_advice.speed:.1f} times as fast per step"
     yield f"{times}: try aggregation.localSteps: {steps_advice.local_steps}, {speedup}."
-    current = current_split(advice, run)
-    if current is not None and current is not recommended(advice, run):
+    current = plan.current
+    if current is not None and current is not plan.recommended:
         yield f"Local steps change the best split, so the settings below keep {current.split} for now."
     if spec.training.min_batch_size:
         yield "Local steps need equal batches, so the settings below remove training.minBatchSize."
@@ -197,11 +203,11 @@ def _local_steps(advice: Advice, steps_advice: LocalStepsAdvice, run: TraceStats
         )
 
 
-def network_hint(run: TraceStats, network: Network | None = None) -> str:
+def _network_hint(run: TraceStats, network: Network) -> str:
     """Return a note on how the communication time was estimated and how to override it, or ""."""
-    if not run.stats.working_seconds or (network is not None and network.exchange is not None):
+    if not run.stats.working_seconds or network.exchange is not None:
         return ""
-    if network is not None and network.gigabits is not None:
+    if network.gigabits is not None:
         spent = seconds(exchange_seconds(run.stats, len(run.stats.times)))
         return (
             "With --link, the communication time counts only the bytes on the link, and ignores latency and "

@@ -5,22 +5,11 @@ import re
 import shlex
 from typing import Final
 
-from backupsync.analysis.backup_advisor import Advice, Split
-from backupsync.report.advisor_inputs import TraceStats
+from backupsync.analysis.backup_advisor import Split
 from backupsync.spec import BackupSyncJob, JobSpec, Mode, Scaling, TrainingSpec, suggestions
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.spec.worker_minimum import minimum_workers
-from backupsync_client.cli.commands.plan_choice import (
-    current_split,
-    drops_shards,
-    gets_auto_shards,
-    keeps_auto_shards,
-    optional_speedups,
-    planned_shards,
-    planned_steps,
-    prefers_balancing,
-    recommended,
-)
+from backupsync_client.cli.commands.plan_choice import Plan
 
 _NAME_STEM_LENGTH: Final = 40
 """The characters of a job's name that a suggested name keeps, so that a suffix such as `-h8` fits."""
@@ -35,29 +24,28 @@ _HIGHEST_DECAY: Final = 0.99999999
 """It is still below 1 when printed with eight digits."""
 
 
-def set_options(advice: Advice, run: TraceStats) -> str:
+def set_options(plan: Plan) -> str:
     """Return the `--set` options that apply all advice, and a `--name` if the local steps change."""
-    spec = run.job.spec
-    best = recommended(advice, run)
-    current = current_split(advice, run)
-    if gets_auto_shards(run):
-        fields = _instead_of_auto_shards(advice, run)
-    else:
-        fields = _shard_fields(planned_shards(advice, run), spec)
-    fields |= dict.fromkeys(optional_speedups(advice, run), True)
+    advice = plan.advice
+    spec = plan.spec
+    best = plan.recommended
+    current = plan.current
+    fields = _instead_of_auto_shards(plan) if plan.gets_auto_shards else _shard_fields(plan.shards, spec)
+    if plan.adds_adaptive_wait:
+        fields["aggregation.adaptiveWait"] = True
     if advice.compression is not None:
         fields["aggregation.wire.compression"] = advice.compression
-    if advice.balancing is not None and prefers_balancing(advice, run):
+    if advice.balancing is not None and plan.prefers_balancing:
         fields |= suggestions.balancing(spec, advice.balancing.min_batch_size, best.backup_workers)
-    steps = planned_steps(advice, run)
+    steps = plan.steps
     if steps == spec.aggregation.steps:
         if best is not current:
             fields |= _sizes(best, spec) | _rate(best, spec)
-        return _settings(run.job, fields)
-    if advice.machines != len(run.stats.times):  # S and H were chosen for this number of workers
+        return _settings(plan.run.job, fields)
+    if advice.machines != len(plan.run.stats.times):  # S and H were chosen for this number of workers
         fields |= _sizes(best, spec)
-    stem = re.sub(r"-h\d+$", "", run.job.metadata.name)[:_NAME_STEM_LENGTH]
-    settings = _settings(run.job, fields | _with_steps(steps, spec))
+    stem = re.sub(r"-h\d+$", "", plan.run.job.metadata.name)[:_NAME_STEM_LENGTH]
+    settings = _settings(plan.run.job, fields | _with_steps(steps, spec))
     return f"{settings} --name {stem}-h{steps}" if settings else ""
 
 
@@ -73,14 +61,14 @@ def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
     return fields
 
 
-def _instead_of_auto_shards(advice: Advice, run: TraceStats) -> dict[str, object]:
+def _instead_of_auto_shards(plan: Plan) -> dict[str, object]:
     """Return the fields that replace `shards: Auto`, if the advice is another number."""
-    if advice.sharding is None and not drops_shards(advice, run):
+    if plan.advice.sharding is None and not plan.drops_shards:
         return {}
-    if keeps_auto_shards(advice, run):
+    if plan.keeps_auto_shards:
         return {}
-    spec = run.job.spec
-    shards = planned_shards(advice, run)
+    spec = plan.spec
+    shards = plan.shards
     fields = _shard_fields(shards, spec) | {"aggregation.shards": shards}
     if shards > 1 and spec.has_mirrors:  # the operator has added them, so the manifest lacks the field
         fields["aggregation.mirrorShards"] = True

@@ -20,6 +20,7 @@ from backupsync.spec.short_forms import with_shards
 from backupsync.trace import Gradient, read_trace
 from backupsync_client.cli.app import app
 from backupsync_client.cli.commands.plan_advice import Network, advise_job
+from backupsync_client.cli.commands.plan_choice import Plan
 from backupsync_client.cli.commands.plan_settings import set_options
 
 from .plan_runs import call, exchanges_of, pasted, run_with_slowdowns, traffic_of
@@ -93,7 +94,7 @@ def test_local_steps_need_no_option_that_turns_a_default_off(trace):
     job = expected_job(BackupSyncJob.model_validate(header.manifest))
     assert job.spec.aggregation.overlap_forward and job.spec.aggregation.redistributes
     run = read_trace_stats([header, *lines], "the run", job)
-    options = set_options(advise_job(run, Network(8, gigabits=0.1), noise_scale=4.0), run)
+    options = set_options(Plan(advise_job(run, Network(8, gigabits=0.1), noise_scale=4.0), run))
     assert "aggregation.localSteps=" in options
     assert "=null" not in options
 
@@ -114,7 +115,9 @@ def test_auto_shards_that_ran_on_one_host_are_turned_off(trace):
     header, *lines = read_trace(Path(path))
     job = with_shards(BackupSyncJob.model_validate(header.manifest), 4)
     run = read_trace_stats([header, *lines], "the run", job)
-    assert "--set aggregation.shards=1" in set_options(advise_job(run, Network(4), noise_scale=4.0), run)
+    assert "--set aggregation.shards=1" in set_options(
+        Plan(advise_job(run, Network(4), noise_scale=4.0), run)
+    )
 
 
 @pytest.fixture(scope="module")
@@ -137,7 +140,7 @@ def test_a_job_with_any_features_accepts_the_options_of_its_plan(measured_runs, 
     header, *lines = measured_runs[run_index]
     run = read_trace_stats([header, traffic_of(25), *lines], "the run", job)
     advice = advise_job(run, network, noise_scale=4.0)
-    arguments = shlex.split(set_options(advice, run))
+    arguments = shlex.split(set_options(Plan(advice, run)))
     assignments = [value for option, value in pairwise(arguments) if option == "--set"]
     assert assignments or network.machines == 4, "a plan for other machines changes at least their number"
     assert is_valid(Overrides.parse(assignments, None).applied(document)), arguments
