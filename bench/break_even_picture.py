@@ -13,10 +13,10 @@ from matplotlib.figure import Figure
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.spec import StragglerSpec
 from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
-from backupsync_client.simulate import FIRST_SEED, JobShape, backupsync_rule
-from backupsync_client.simulate.comparison import Simulation
+from backupsync_client.simulate.comparison import FIRST_SEED, Simulation
+from backupsync_client.simulate.job_model import JobShape
 from backupsync_client.simulate.scenarios import builtin_scenarios
-from backupsync_client.simulate.straggler_rules import BreakEvenDetector
+from backupsync_client.simulate.straggler_rules import BreakEvenDetector, backupsync_rule
 
 SHAPE: Final = JobShape(required=4, backups=0)
 STEP_SECONDS: Final = 2.0
@@ -44,7 +44,7 @@ class Recording(NamedTuple):
 def record() -> Recording:
     """Simulate a job in which one of four machines is 1.4 times slower."""
     [scenario] = builtin_scenarios(["one-1.4"], SHAPE, range(FIRST_SEED, FIRST_SEED + 1), STEP_SECONDS)
-    simulation = Simulation(scenario.setting, [backupsync_rule(StragglerSpec(), SHAPE)], SHAPE)
+    simulation = Simulation(scenario, [backupsync_rule(StragglerSpec(), SHAPE)], SHAPE)
     world = simulation.world
     [detector] = simulation.detectors
     assert isinstance(detector, BreakEvenDetector)

@@ -14,10 +14,10 @@ from typing_extensions import override
 from backupsync.inject import Profile
 from backupsync.runtime.markdown import markdown_table
 from backupsync.spec import StragglerSpec
-from backupsync_client.simulate import JobShape, Rule, Setting, simulate
-from backupsync_client.simulate.job_model import Block
+from backupsync_client.simulate.comparison import Setting, simulate
+from backupsync_client.simulate.job_model import Block, JobShape
 from backupsync_client.simulate.scenarios import JITTER
-from backupsync_client.simulate.straggler_rules import BreakEvenDetector, Decision, JobState
+from backupsync_client.simulate.straggler_rules import BreakEvenDetector, Decision, JobState, Rule
 
 SHAPE: Final = JobShape(required=1000, backups=0, iterations=600)
 SLOW_SHARE: Final = 0.4

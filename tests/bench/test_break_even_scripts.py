@@ -4,7 +4,7 @@ import pytest
 
 from backupsync.analysis.waiting.lost_time import BLOCK
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
-from backupsync_client.simulate import JobShape
+from backupsync_client.simulate.job_model import JobShape
 
 
 def test_the_picture_shows_a_replacement_at_twice_the_price_and_faster_iterations_after_it(bench):

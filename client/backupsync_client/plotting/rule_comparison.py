@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
 
 if TYPE_CHECKING:
-    from backupsync_client.simulate import Comparison, RuleResult
+    from backupsync_client.simulate.comparison import Comparison, RuleResult
 
 BASELINES: Final = ("oracle", "none")
 """These rules are not drawn as competitors, and serve only as bounds."""

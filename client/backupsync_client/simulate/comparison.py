@@ -8,7 +8,6 @@ import numpy as np
 from msgspec import Struct, structs
 
 from backupsync.inject import Profile, distributions
-from backupsync_client.simulate.episodes import Episode
 from backupsync_client.simulate.job_model import (
     JobRow,
     JobShape,
@@ -19,13 +18,12 @@ from backupsync_client.simulate.job_model import (
     partial_progress,
 )
 from backupsync_client.simulate.scoring import STRAGGLER_FACTOR, Score, ScoreKeeper, total
-from backupsync_client.simulate.step_times import Floats, ProcessId, StepTimes
+from backupsync_client.simulate.step_times import Episode, Floats, ProcessId, StepTimes
 from backupsync_client.simulate.straggler_rules import NEVER, BreakEvenDetector, Decision, JobState, Rule
 
-TUNING_SEEDS: Final = range(1000)
-"""The seeds for tuning the rules' thresholds. Reported results use other seeds."""
 FIRST_SEED: Final = 1000
-"""The first seed on which rules are evaluated."""
+"""The first seed on which rules are evaluated. The lower ones serve to tune their thresholds."""
+TUNING_SEEDS: Final = range(FIRST_SEED)
 ALL = "all"
 """The scenario name under which a rule's totals over all scenarios are reported."""
 
@@ -34,6 +32,7 @@ class Setting(Struct, frozen=True, kw_only=True):
     """The jobs to simulate for one scenario: their step times, their slowdowns and how they are scored."""
 
     name: str
+    description: str = ""
     profiles: tuple[Profile, ...]
     """The profile of each job's step times."""
     step_seconds: float = 2.0
@@ -56,12 +55,12 @@ class Setting(Struct, frozen=True, kw_only=True):
 
 
 def simulate(
-    setting: Setting, rules: Sequence[Rule], shape: JobShape, tell: ProgressCallback = ignore_progress
+    setting: Setting, rules: Sequence[Rule], shape: JobShape, progress: ProgressCallback = ignore_progress
 ) -> list[Score]:
     """Simulate a scenario's jobs under each rule, and return the rules' scores in order."""
     all_rules = [*rules] if NEVER in rules else [NEVER, *rules]
     simulation = Simulation(setting, all_rules, shape)
-    for _ in simulation.run(tell):
+    for _ in simulation.run(progress):
         pass
     scores = simulation.scores()
     seconds_without = scores[all_rules.index(NEVER)].seconds
@@ -95,7 +94,7 @@ class Simulation:
         """Run all jobs to the end under their rules, and yield after every iteration."""
         for closed in self.world.iterations(progress):
             windows = dict(closed)
-            if windows or self.world.ends_block:
+            if windows or self.world.ended_blocks:
                 for row in range(len(self.detectors)):
                     self._decide(row, windows.get(row))
             yield
@@ -239,38 +238,31 @@ class Comparison(Struct, frozen=True, kw_only=True, rename="camel"):
     lines: tuple[RuleResult, ...]
 
 
-class NamedSetting(Struct, frozen=True, kw_only=True):
-    """The jobs to simulate for one scenario, with the scenario's description (`what`) for the output."""
-
-    setting: Setting
-    what: str
-
-
 def compare(
-    asked: Sequence[NamedSetting],
+    settings: Sequence[Setting],
     rules: Sequence[Rule],
     shape: JobShape,
     first_seed: int,
-    tell: ProgressCallback = ignore_progress,
+    progress: ProgressCallback = ignore_progress,
 ) -> Comparison:
     """Simulate every scenario under every rule, deterministically. `first_seed` is only recorded."""
     scores = []
-    for done, named in enumerate(asked):
-        scores += simulate(named.setting, rules, shape, partial_progress(tell, done, len(asked)))
+    for done, setting in enumerate(settings):
+        scores += simulate(setting, rules, shape, partial_progress(progress, done, len(settings)))
     totals = [total([score for score in scores if score.rule == rule.name], ALL) for rule in rules]
     return Comparison(
         workers=shape.required,
         backup_workers=shape.backups,
         iterations=shape.iterations,
-        step_seconds=asked[0].setting.step_seconds,
-        jobs=max(len(named.setting.profiles) for named in asked),
+        step_seconds=settings[0].step_seconds,
+        jobs=max(len(setting.profiles) for setting in settings),
         first_seed=first_seed,
         window_iterations=shape.window_iterations,
         window_seconds=shape.window_seconds,
-        lost_scrapes=asked[0].setting.lost_scrapes,
+        lost_scrapes=settings[0].lost_scrapes,
         worker_hours=sum(score.worker_hours for score in totals),
         rules={rule.name: rule.what for rule in rules},
-        scenarios={named.setting.name: named.what for named in asked},
+        scenarios={setting.name: setting.description for setting in settings},
         totals=tuple(map(_line, totals)),
         lines=tuple(map(_line, scores)),
     )

@@ -13,8 +13,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from backupsync.analysis.waiting import lost_time as losses
-from backupsync_client.simulate.episodes import Episode, EpisodeFactors
-from backupsync_client.simulate.step_times import BLOCK, Flags, Floats, ProcessId, ScheduledKill, StepTimes
+from backupsync_client.simulate.step_times import (
+    BLOCK,
+    Episode,
+    EpisodeFactors,
+    Flags,
+    Floats,
+    ProcessId,
+    ScheduledKill,
+    StepTimes,
+)
 
 Counts = NDArray[np.int64]
 ProgressCallback = Callable[[float], None]
@@ -269,11 +277,6 @@ class JobSimulator:
         self._iterate()
         self.iteration += 1
         return self.windows.close(self.now)
-
-    @property
-    def ends_block(self) -> bool:
-        """Whether any row has just completed a block."""
-        return bool(self.ended_blocks)
 
     def block(self, row: int) -> Block:
         """Return the block that `row` has just completed. It is valid until the next iteration."""

@@ -17,12 +17,14 @@ from backupsync.inject import Profile, load_profile
 from backupsync.inject.profile import Recorded
 from backupsync.inject.recorded_times import MAX_ROWS
 from backupsync.trace import Gradient, Header, read_trace
-from backupsync_client.simulate.comparison import NamedSetting, Setting
-from backupsync_client.simulate.episodes import Episode, EpisodePattern
+from backupsync_client.simulate.comparison import Setting
 from backupsync_client.simulate.job_model import JobShape
 from backupsync_client.simulate.scoring import ANY_SLOWDOWN, STRAGGLER_FACTOR
+from backupsync_client.simulate.step_times import Episode, EpisodePattern
 
 Rules = list[dict[str, Any]]
+RuleBuilder = Callable[[random.Random, JobShape, float], Rules]
+"""Builds a profile's rules from a random generator, the job's shape and the healthy step time."""
 HEALTHY: Final[Rules] = [{"kind": "Normal", "deviation": 0.005}]
 TAIL: Final[Rules] = [
     {"kind": "BetaBinomialTail", "alpha": 3.10, "beta": 209.5, "threshold": 1.379, "meanExcess": 0.7}
@@ -46,8 +48,7 @@ class Scenario(NamedTuple):
 
     name: str
     what: str
-    rules: Callable[[random.Random, JobShape, float], Rules]
-    """Builds a profile's rules from a random generator, the job's shape and the healthy step time."""
+    rules: RuleBuilder
     heals_by_restart: bool = False
     """Whether a restart on the same machine ends a permanent slowdown, as with a memory leak."""
     episode_pattern: EpisodePattern | None = None
@@ -65,6 +66,7 @@ class Scenario(NamedTuple):
         """Return this scenario's jobs to simulate, one per seed; a healthy step takes `step_seconds`."""
         return Setting(
             name=self.name,
+            description=self.what,
             profiles=tuple(self.profile(seed, shape, step_seconds) for seed in seeds),
             step_seconds=step_seconds,
             heals_by_restart=self.heals_by_restart,
@@ -83,13 +85,13 @@ class Scenario(NamedTuple):
         )
 
 
-def _noise(rules: Rules) -> Callable[[random.Random, JobShape, float], Rules]:
+def _noise(rules: Rules) -> RuleBuilder:
     return lambda _rng, _shape, _step: rules
 
 
 def _slow(
     noise: Rules, factor: float, count: Callable[[JobShape], int] = lambda _: 1, **binding: Any
-) -> Callable[[random.Random, JobShape, float], Rules]:
+) -> RuleBuilder:
     def rules(rng: random.Random, shape: JobShape, _step: float) -> Rules:
         ranks = rng.sample(range(shape.workers), min(count(shape), shape.workers))
         first = _onset(rng, shape)
@@ -167,11 +169,7 @@ def _data(_rng: random.Random, _shape: JobShape, _step: float) -> Rules:
 SCENARIOS: Final = (
     Scenario("healthy", "all workers are healthy, and their step times vary by 0.5 %", _noise(HEALTHY)),
     Scenario("tail", "workers have rare bursts of slow steps, as in a shared data centre", _noise(TAIL)),
-    Scenario(
-        "gumbel",
-        "any step can be slow at random (step times vary by about 14 %)",
-        _noise(GUMBEL),
-    ),
+    Scenario("gumbel", "any step can be slow at random (step times vary by about 14 %)", _noise(GUMBEL)),
     Scenario("persistent", "one worker is 2.36 × slower because of its machine", _slow(HEALTHY, 2.36)),
     Scenario("double", "random slow steps, and one worker is 2 × slower", _slow(GUMBEL, 2.0)),
     Scenario("double-tail", "rare bursts of slow steps, and one worker is 2 × slower", _slow(TAIL, 2.0)),
@@ -203,7 +201,7 @@ SCENARIOS: Final = (
 
 def _slow_from_start(
     noise: Rules, factor: float, count: int = 1, *, follows_rank: bool = False
-) -> Callable[[random.Random, JobShape, float], Rules]:
+) -> RuleBuilder:
     def rules(rng: random.Random, shape: JobShape, _step: float) -> Rules:
         ranks = sorted(rng.sample(range(shape.workers), min(count, shape.workers)))
         attempts = None if follows_rank else [1]
@@ -268,12 +266,9 @@ def default_sizes(names: Sequence[str]) -> tuple[int, int]:
 
 def builtin_scenarios(
     names: Sequence[str], shape: JobShape, seeds: range, step_seconds: float
-) -> list[NamedSetting]:
+) -> list[Setting]:
     """Return one job per seed of the scenarios in `names`, or of all `SCENARIOS` if it is empty."""
-    return [
-        NamedSetting(what=scenario.what, setting=scenario.setting(seeds, shape, step_seconds))
-        for scenario in _named(names)
-    ]
+    return [scenario.setting(seeds, shape, step_seconds) for scenario in _named(names)]
 
 
 def _named(names: Sequence[str]) -> Sequence[Scenario]:
@@ -289,18 +284,19 @@ def _named(names: Sequence[str]) -> Sequence[Scenario]:
     return [scenario for name in names for scenario in by_name[name]] or SCENARIOS
 
 
-def profile_scenario(path: Path, seeds: range, step_seconds: float) -> NamedSetting:
+def profile_scenario(path: Path, seeds: range, step_seconds: float) -> Setting:
     """Return one job per seed with the profile at `path`, whose step time defaults to `step_seconds`."""
     profile = load_profile(path)
     jobs = tuple(profile.model_copy(update={"seed": profile.seed + seed}) for seed in seeds)
-    setting = Setting(name=path.stem, profiles=jobs, step_seconds=profile.step_seconds or step_seconds)
-    return NamedSetting(setting=setting, what=f"step times from the profile {path.name}")
+    description = f"step times from the profile {path.name}"
+    step_seconds = profile.step_seconds or step_seconds
+    return Setting(name=path.stem, description=description, profiles=jobs, step_seconds=step_seconds)
 
 
 class TraceScenario(NamedTuple):
     """A scenario that replays the step times in a real run's trace, with the size of that run."""
 
-    asked: NamedSetting
+    setting: Setting
     sizes: tuple[int, int]
     """The traced run's numbers of workers and backup workers, (N, b)."""
 
@@ -316,9 +312,10 @@ def trace_scenario(path: Path, seeds: range) -> TraceScenario:
         Profile(seed=seed, recorded=Recorded(path=path.name, times=_rotated(times, rng))) for seed in seeds
     )
     all_times = sorted(seconds for row in times.values() for seconds in row)
-    setting = Setting(name=path.stem, profiles=jobs, step_seconds=all_times[len(all_times) // 2])
-    asked = NamedSetting(setting=setting, what=f"step times from trace {path.name}")
-    return TraceScenario(asked, (required, backups))
+    description = f"step times from trace {path.name}"
+    median = all_times[len(all_times) // 2]
+    setting = Setting(name=path.stem, description=description, profiles=jobs, step_seconds=median)
+    return TraceScenario(setting, (required, backups))
 
 
 def _recorded_times(path: Path) -> tuple[int, int, dict[int, list[float]]]:

@@ -3,8 +3,12 @@
 Random rules use a counter-based generator keyed by (seed, rule, block). A block is therefore the same in any
 order of calls, a replacement sees the same random numbers as its predecessor, and all straggler rules are
 compared on identical step times.
+
+A profile counts iterations, so its slowdowns last longer when the job waits for them. An episode has a
+duration on the clock, as a noisy neighbour does, and stays on its machine when the worker is replaced.
 """
 
+import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -231,14 +235,13 @@ class _BlockSampler(distributions.Sampler):
     def __init__(self, rule: Rule, seed: int, block: int, workers: int) -> None:
         shared = getattr(rule, "drawn_by", None) is DrawnBy.ITERATION
         self._shape = (BLOCK, 1 if shared else workers)
-        random = _generator(seed, block)
-        self._random = random
+        self._random = _generator(seed, block)
         self._vectorised: dict[object, Callable[..., Any]] = {
-            distributions.normal: random.normal,
-            distributions.lognormal: lambda sigma, size: random.lognormal(0.0, sigma, size),
-            distributions.gumbel: random.gumbel,
-            distributions.exponential: random.exponential,
-            distributions.pareto: lambda alpha, size: 1.0 + random.pareto(alpha, size),
+            distributions.normal: self._random.normal,
+            distributions.lognormal: lambda sigma, size: self._random.lognormal(0.0, sigma, size),
+            distributions.gumbel: self._random.gumbel,
+            distributions.exponential: self._random.exponential,
+            distributions.pareto: lambda alpha, size: 1.0 + self._random.pareto(alpha, size),
         }
 
     @override
@@ -256,3 +259,69 @@ class _BlockSampler(distributions.Sampler):
     @override
     def where(self, condition: Any, then: Any, otherwise: Any) -> Any:
         return np.where(condition, then, otherwise)
+
+
+class Episode(NamedTuple):
+    """A slowdown of the machine that has `rank` at `begin`. Times are seconds since the job's start."""
+
+    rank: int
+    begin: float
+    end: float
+    factor: float
+
+
+class EpisodePattern(NamedTuple):
+    """How often, for how long and by how much each simulated machine slows down temporarily."""
+
+    mean_gap_seconds: float
+    seconds: tuple[float, float]
+    """The shortest and the longest duration, between which durations are log-uniform."""
+    factors: tuple[float, float]
+    """The lowest and the highest factor by which a temporary slowdown multiplies step times."""
+
+    def draw(self, rng: random.Random, workers: int, until: float) -> tuple[Episode, ...]:
+        """Draw random temporary slowdowns for each rank independently, up to `until` seconds."""
+        shortest, longest = self.seconds
+        episodes = []
+        for rank in range(workers):
+            begin = rng.expovariate(1 / self.mean_gap_seconds)
+            while begin < until:
+                end = begin + shortest * (longest / shortest) ** rng.random()
+                episodes.append(Episode(rank, begin, end, rng.uniform(*self.factors)))
+                begin = end + rng.expovariate(1 / self.mean_gap_seconds)
+        return tuple(episodes)
+
+
+class EpisodeFactors:
+    """Tracks the factor by which temporary slowdowns currently slow each rank of each simulated job."""
+
+    def __init__(self, episodes: Sequence[Sequence[Episode]], workers: int) -> None:
+        """Start at time 0. `episodes` has the temporary slowdowns of each simulated job (row)."""
+        self._remaining = [list(own) for own in episodes]
+        self._factors: Floats = np.ones((len(episodes), workers))
+        self._next_change: Floats = np.zeros(len(episodes))
+
+    def at(self, now: Floats) -> Floats:
+        """Return the factors, by row and rank, at each row's time in `now`, which must not decrease."""
+        for row in np.flatnonzero(now >= self._next_change).tolist():
+            self._update(row, float(now[row]))
+        return self._factors
+
+    def leave_machine(self, row: int, rank: int, now: float) -> None:
+        """End a rank's current episode, as it has moved. Its later ones apply to the new machine."""
+        self._remaining[row] = [
+            episode for episode in self._remaining[row] if episode.rank != rank or episode.begin > now
+        ]
+        self._update(row, now)
+
+    def _update(self, row: int, now: float) -> None:
+        self._remaining[row] = [episode for episode in self._remaining[row] if episode.end > now]
+        self._factors[row] = 1.0
+        changes = []
+        for episode in self._remaining[row]:
+            if episode.begin <= now:
+                self._factors[row, episode.rank] *= episode.factor
+                changes.append(episode.end)
+            else:
+                changes.append(episode.begin)
+        self._next_change[row] = min(changes, default=np.inf)

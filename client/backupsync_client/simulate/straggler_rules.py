@@ -49,9 +49,12 @@ class JobState(NamedTuple):
     stops: int = 0
     """How often replacing a worker has stopped the whole job so far."""
 
-    def attempt(self, rank: int) -> int:
-        """Return the attempt that the aggregator would report, which a stop of the job raises for all."""
-        return 1 + self.stops if self.restarts_all else self.processes[rank].attempt
+    @property
+    def reported_processes(self) -> list[ProcessId]:
+        """The processes as the aggregator would report them. A stop of the job raises all attempts."""
+        if self.restarts_all:
+            return [process._replace(attempt=1 + self.stops) for process in self.processes]
+        return list(self.processes)
 
 
 class Decision(NamedTuple):
@@ -83,6 +86,10 @@ class Rule(NamedTuple):
     """Creates a new instance of the straggler rule, with its own state, for one simulated job."""
 
 
+def _replacing(flagged: Flags, state: JobState) -> Decision:
+    return Decision(flagged, surge=tuple(np.flatnonzero(flagged & ~state.surging).tolist()))
+
+
 class NoAction:
     """The baseline straggler rule that never replaces a worker, which shows what stragglers cost."""
 
@@ -112,7 +119,7 @@ class Threshold:
         """Flag and replace the workers that meet this rule's condition in the measurement `window`."""
         measured = window.whole & state.ready & ~np.isnan(window.busy)
         flagged = self._condition(window, measured) & measured if measured.any() else measured
-        return Decision(flagged, surge=tuple(np.flatnonzero(flagged & ~state.surging).tolist()))
+        return _replacing(flagged, state)
 
 
 class DlRover:
@@ -142,7 +149,7 @@ class DlRover:
             return Decision(flagged)
         faster = np.minimum(window.busy, before)
         flagged = measured & (faster > 2.0 * np.median(faster[measured]))
-        return Decision(flagged, surge=tuple(np.flatnonzero(flagged & ~state.surging).tolist()))
+        return _replacing(flagged, state)
 
 
 class ConsecutiveWindows:
@@ -164,7 +171,7 @@ class ConsecutiveWindows:
             self._streaks[rank] = (process, windows + 1 if process == earlier_process else 1)
         enough = [rank for rank, (_, windows) in self._streaks.items() if windows >= self._windows]
         flagged = np.isin(np.arange(len(matched)), enough)
-        return Decision(flagged, surge=tuple(np.flatnonzero(flagged & ~state.surging).tolist()))
+        return _replacing(flagged, state)
 
 
 def with_patience(rule: Rule, windows: int) -> Rule:
@@ -256,7 +263,7 @@ class BackupSyncDetector:
 
     def judge(self, window: Window, state: JobState) -> Decision:
         """Decide which workers to flag and replace, from the measurement window that has just closed."""
-        return self._assess(to_samples(window, state), state)
+        return self._assess(window_samples(window, state.reported_processes, START_TIME + state.now), state)
 
     def _assess(self, samples: Samples, state: JobState) -> Decision:
         """Run BackupSync's real straggler logic on the metrics, and convert its result to a `Decision`."""
@@ -276,11 +283,12 @@ class BackupSyncDetector:
         )
 
     def _job_view(self, state: JobState) -> JobView:
+        attempts = [process.attempt for process in state.reported_processes]
         members = []
         for rank, process in enumerate(state.processes):
             member = MemberView(
                 rank=rank,
-                attempt=state.attempt(rank),
+                attempt=attempts[rank],
                 start=process.start,
                 node=process.node(rank),
                 ready=bool(state.ready[rank]),
@@ -315,12 +323,11 @@ class BreakEvenDetector(BackupSyncDetector):
 
     def measure(self, block: Block, state: JobState) -> None:
         """Update the lost time from `block`, as the aggregator does whether or not it is scraped."""
-        processes = [(state.attempt(rank), process.start) for rank, process in enumerate(state.processes)]
-        self.metrics.take(block, processes)
+        self.metrics.take(block, state.reported_processes)
 
     @override
     def judge(self, window: Window, state: JobState) -> Decision:
-        self._latest_window = to_samples(window, state)
+        self._latest_window = window_samples(window, state.reported_processes, START_TIME + state.now)
         return self.judge_losses(state)
 
     def judge_losses(self, state: JobState) -> Decision:
@@ -333,14 +340,6 @@ class BreakEvenDetector(BackupSyncDetector):
             examples=self.metrics.examples,
         )
         return self._assess(samples, state)
-
-
-def to_samples(window: Window, state: JobState) -> Samples:
-    """Return a measurement window's statistics as a scrape of the aggregator's metrics would report them."""
-    processes = [
-        ProcessId(state.attempt(rank), process.start) for rank, process in enumerate(state.processes)
-    ]
-    return window_samples(window, processes, START_TIME + state.now)
 
 
 def window_samples(window: Window, processes: Sequence[ProcessId], at: float) -> Samples:

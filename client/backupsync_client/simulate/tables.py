@@ -1,6 +1,6 @@
 """Simulation results as aligned Markdown tables."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import fmean
 
 from backupsync.runtime.formatting import format_count
@@ -15,12 +15,8 @@ from backupsync_client.simulate.straggler_rules import NEVER, ORACLE
 NONE = "-"
 
 
-def render(comparison: Comparison) -> str:
-    """Return a comparison of straggler rules as text with Markdown tables, for `backupsync simulate`."""
-    return "\n".join(_render(comparison)) + "\n"
-
-
-def _render(result: Comparison) -> Iterator[str]:
+def render(result: Comparison) -> Iterator[str]:
+    """Yield the lines of a comparison of straggler rules."""
     jobs = f"{result.jobs} job{'s' * (result.jobs > 1)}"
     yield (
         f"Simulated {jobs} of {result.iterations} iterations per scenario, with "
@@ -49,11 +45,7 @@ def _render(result: Comparison) -> Iterator[str]:
         yield ""
         yield from _matrix(result, _found)
         yield ""
-    width = max(map(len, result.scenarios))
-    yield from (f"{name:{width}}  {what}" for name, what in result.scenarios.items())
-    yield ""
-    width = max(map(len, result.rules))
-    yield from (f"{name:{width}}  {what}" for name, what in result.rules.items())
+    yield from (*_described(result.scenarios), "", *_described(result.rules))
 
 
 def _job_times(result: Comparison) -> Iterator[str]:
@@ -74,7 +66,7 @@ def _job_times(result: Comparison) -> Iterator[str]:
         yield ""
 
 
-def render_cluster(results: Sequence[ScenarioResult]) -> str:
+def render_cluster(results: Sequence[ScenarioResult]) -> list[str]:
     """Return the results of the scenarios on a simulated cluster with limited nodes, as text tables."""
     jobs = format_count(len(results[0].jobs), "job")
     lines = [f"Simulated {jobs} per row in mode Enforce (first random seed: {results[0].first_seed}).", ""]
@@ -82,11 +74,10 @@ def render_cluster(results: Sequence[ScenarioResult]) -> str:
         if rows := [_cluster_row(result) for result in results if result.ddp == is_ddp]:
             lines += [title, "", *table(_CLUSTER_HEADINGS, rows), ""]
     lines += [*_CLUSTER_LEGEND, ""]
-    return "\n".join([*lines, *_describe_scenarios(results), ""])
+    return lines + _described({result.scenario: result.description for result in results})
 
 
-def _describe_scenarios(results: Sequence[ScenarioResult | SpotResult]) -> list[str]:
-    descriptions = {result.scenario: result.description for result in results}
+def _described(descriptions: Mapping[str, str]) -> list[str]:
     width = max(map(len, descriptions))
     return [f"{name:{width}}  {what}" for name, what in descriptions.items()]
 
@@ -120,13 +111,13 @@ _CLUSTER_LEGEND = (
 )
 
 
-def render_spot(results: Sequence[SpotResult]) -> str:
+def render_spot(results: Sequence[SpotResult]) -> list[str]:
     """Return the results of the simulated jobs on spot machines, as a text table with a legend."""
     first = results[0]
     jobs = format_count(len(first.jobs), "job")
     lines = [f"Simulated {jobs} of {first.hours:g} h per row (first random seed: {first.first_seed}).", ""]
     lines += [*table(_SPOT_HEADINGS, [_spot_row(result) for result in results]), "", *_SPOT_LEGEND, ""]
-    return "\n".join([*lines, *_describe_scenarios(results), ""])
+    return lines + _described({result.scenario: result.description for result in results})
 
 
 def _spot_row(result: SpotResult) -> tuple[str, ...]:
@@ -163,10 +154,10 @@ _SPOT_LEGEND = (
 )
 
 
-def render_sweep(swept: Sequence[Sweep]) -> str:
+def render_sweep(swept: Sequence[Sweep]) -> list[str]:
     """Return the simulated speedups for each number of backup workers, as text tables."""
     lines = [line for result in swept for line in _choices(result)]
-    return "\n".join([*lines, *SWEEP_LEGEND, ""])
+    return [*lines, *SWEEP_LEGEND]
 
 
 def _choices(result: Sweep) -> Iterator[str]:

@@ -8,8 +8,9 @@ from typer.testing import CliRunner
 
 from backupsync.inject import Profile
 from backupsync_client.cli.app import app
-from backupsync_client.simulate import JobShape, Setting
 from backupsync_client.simulate.backup_sweep import gain, sweep_backups
+from backupsync_client.simulate.comparison import Setting
+from backupsync_client.simulate.job_model import JobShape
 from backupsync_client.simulate.scenarios import default_iterations
 
 GUMBEL = {"kind": "Gumbel", "loc": 0.954, "scale": 0.1115}

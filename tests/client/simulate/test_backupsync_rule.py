@@ -5,18 +5,12 @@ import pytest
 
 from backupsync.planner.stragglers import Assessment, Remediation, StragglerHistory, WorkerHealth
 from backupsync.spec import StragglerSpec
-from backupsync_client.simulate import (
-    FIRST_SEED,
-    SCENARIOS,
-    JobShape,
-    Setting,
-    backupsync_rule,
-    simulate,
-    straggler_rules,
-)
-from backupsync_client.simulate.job_model import Window
+from backupsync_client.simulate import straggler_rules
+from backupsync_client.simulate.comparison import FIRST_SEED, Setting, simulate
+from backupsync_client.simulate.job_model import JobShape, Window
+from backupsync_client.simulate.scenarios import SCENARIOS
 from backupsync_client.simulate.step_times import ProcessId
-from backupsync_client.simulate.straggler_rules import JobState
+from backupsync_client.simulate.straggler_rules import JobState, backupsync_rule
 
 SHAPE = JobShape()
 THRESHOLD = StragglerSpec(rule="Threshold")

@@ -7,21 +7,17 @@ from backupsync.analysis.waiting.lost_time import BLOCK
 from backupsync.inject import Profile
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.spec import StragglerSpec
-from backupsync_client.simulate import (
-    FIRST_SEED,
+from backupsync_client.simulate.comparison import FIRST_SEED, Setting, Simulation, simulate
+from backupsync_client.simulate.job_model import JobShape
+from backupsync_client.simulate.scenarios import JITTER, SCENARIOS, builtin_scenarios
+from backupsync_client.simulate.scoring import ANY_SLOWDOWN
+from backupsync_client.simulate.straggler_rules import (
     NEVER,
-    SCENARIOS,
-    JobShape,
+    BreakEvenDetector,
     Rule,
-    Setting,
     backupsync_rule,
     other_backupsync_rule,
-    simulate,
 )
-from backupsync_client.simulate.comparison import Simulation
-from backupsync_client.simulate.scenarios import JITTER, builtin_scenarios
-from backupsync_client.simulate.scoring import ANY_SLOWDOWN
-from backupsync_client.simulate.straggler_rules import BreakEvenDetector
 
 SPEC = StragglerSpec()
 SMALL = JobShape(required=4, backups=0)
@@ -36,7 +32,7 @@ def slow_job(factor, *ranks, **setting):
 
 def scores(name, shape, jobs, *others):
     [scenario] = builtin_scenarios([name], shape, range(FIRST_SEED, FIRST_SEED + jobs), 2.0)
-    return simulate(scenario.setting, [backupsync_rule(SPEC, shape), *others], shape)
+    return simulate(scenario, [backupsync_rule(SPEC, shape), *others], shape)
 
 
 @pytest.mark.parametrize(
@@ -61,7 +57,7 @@ def test_the_block_of_a_dropped_worker_has_only_its_timed_steps(world):
     world = world([{"kind": "Persistent", "factor": 3.0, "ranks": [3]}], iterations=10 * BLOCK)
     timed = []
     for _ in world.iterations():
-        if world.ends_block:
+        if world.ended_blocks:
             block = world.block(0)
             assert (block.accepted[:, :3] == 1.0).all()
             assert np.isnan(block.accepted[:, 3]).all()

@@ -2,10 +2,10 @@
 
 import pytest
 
-from backupsync_client.simulate import FIRST_SEED
 from backupsync_client.simulate.cluster.job import Job
 from backupsync_client.simulate.cluster.scenarios import BY_NAME, ClusterScenario, steady_nodes
 from backupsync_client.simulate.cluster.scheduler import Cluster, Scheduler
+from backupsync_client.simulate.comparison import FIRST_SEED
 
 PARAMETER_SERVER = "parameter-server"
 DDP = "ddp"

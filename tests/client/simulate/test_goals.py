@@ -3,15 +3,10 @@
 import pytest
 
 from backupsync.spec import StragglerSpec
-from backupsync_client.simulate import (
-    FIRST_SEED,
-    THIRD_PARTY_RULES,
-    TUNING_SEEDS,
-    JobShape,
-    backupsync_rule,
-    compare,
-)
+from backupsync_client.simulate.comparison import FIRST_SEED, TUNING_SEEDS, compare
+from backupsync_client.simulate.job_model import JobShape
 from backupsync_client.simulate.scenarios import builtin_scenarios
+from backupsync_client.simulate.straggler_rules import THIRD_PARTY_RULES, backupsync_rule
 
 SPEC = StragglerSpec(rule="Threshold")
 JOBS = 2

@@ -7,12 +7,12 @@ import pytest
 
 from backupsync.inject import Profile
 from backupsync.inject.profile import Recorded
-from backupsync_client.simulate import BREAK_EVEN_SCENARIOS, NEVER, ORACLE, JobShape, Rule, Setting, simulate
-from backupsync_client.simulate.episodes import Episode, EpisodePattern
-from backupsync_client.simulate.scenarios import builtin_scenarios, default_sizes
+from backupsync_client.simulate.comparison import Setting, simulate
+from backupsync_client.simulate.job_model import JobShape
+from backupsync_client.simulate.scenarios import BREAK_EVEN_SCENARIOS, builtin_scenarios, default_sizes
 from backupsync_client.simulate.scoring import ANY_SLOWDOWN
-from backupsync_client.simulate.step_times import ProcessId
-from backupsync_client.simulate.straggler_rules import Decision
+from backupsync_client.simulate.step_times import Episode, EpisodePattern, ProcessId
+from backupsync_client.simulate.straggler_rules import NEVER, ORACLE, Decision, Rule
 
 SHAPE = JobShape(required=4, backups=0, iterations=100, window_iterations=10, window_seconds=1.0)
 
@@ -118,6 +118,6 @@ def test_the_break_even_scenarios_match_their_names(scenario):
 
 def test_one_name_selects_the_break_even_scenarios_and_their_size():
     selected = builtin_scenarios(["break-even"], SHAPE, range(1), 2.0)
-    assert [named.setting.name for named in selected] == [scenario.name for scenario in BREAK_EVEN_SCENARIOS]
+    assert [named.name for named in selected] == [scenario.name for scenario in BREAK_EVEN_SCENARIOS]
     assert default_sizes(["break-even"]) == default_sizes(["one-1.4", "uneven"]) == (4, 0)
     assert default_sizes([]) == default_sizes(["one-1.4", "bursts"]) == (8, 2)

@@ -8,10 +8,17 @@ import pytest
 from backupsync.errors import BackupSyncError
 from backupsync.spec import StragglerSpec
 from backupsync.trace import Gradient, Header, TraceWriter
-from backupsync_client.simulate import SCENARIOS, JobShape, backupsync_rule, compare, other_backupsync_rule
-from backupsync_client.simulate.scenarios import builtin_scenarios, profile_scenario, trace_scenario
+from backupsync_client.simulate.comparison import compare
+from backupsync_client.simulate.job_model import JobShape
+from backupsync_client.simulate.scenarios import (
+    SCENARIOS,
+    builtin_scenarios,
+    profile_scenario,
+    trace_scenario,
+)
 from backupsync_client.simulate.scoring import STRAGGLER_FACTOR
 from backupsync_client.simulate.step_times import ProcessId, StepTimes
+from backupsync_client.simulate.straggler_rules import backupsync_rule, other_backupsync_rule
 
 SHAPE = JobShape()
 
@@ -57,8 +64,8 @@ def test_a_custom_profile_gives_every_job_its_own_seed(tmp_path):
     path = tmp_path / "mine.yaml"
     path.write_text("seed: 7\nstepSeconds: 0.5\nrules: [{kind: Normal, deviation: 0.1}]")
     asked = profile_scenario(path, range(1000, 1003), 2.0)
-    assert (asked.setting.name, asked.setting.step_seconds) == ("mine", 0.5)
-    assert len({profile.seed for profile in asked.setting.profiles}) == 3
+    assert (asked.name, asked.step_seconds) == ("mine", 0.5)
+    assert len({profile.seed for profile in asked.profiles}) == 3
 
 
 def trace(path, rows, *, abandon=True, required=2, backups=1):
@@ -82,7 +89,7 @@ def trace(path, rows, *, abandon=True, required=2, backups=1):
 
 
 def recorded(asked, rank):
-    return [sorted(profile.recorded.times[rank]) for profile in asked.setting.profiles]
+    return [sorted(profile.recorded.times[rank]) for profile in asked.profiles]
 
 
 def test_only_completed_batches_of_a_trace_are_used(tmp_path):
@@ -95,21 +102,21 @@ def test_only_completed_batches_of_a_trace_are_used(tmp_path):
     result = trace_scenario(trace(tmp_path / "t.jsonl", rows), range(2))
     assert result.sizes == (2, 1)
     for rank in range(3):
-        assert recorded(result.asked, rank) == [[1.0 + rank + at / 100 for at in range(10)]] * 2
-    first, second = (profile.recorded.times for profile in result.asked.setting.profiles)
+        assert recorded(result.setting, rank) == [[1.0 + rank + at / 100 for at in range(10)]] * 2
+    first, second = (profile.recorded.times for profile in result.setting.profiles)
     assert first != second, "every job starts at its own offsets"
-    assert result.asked.setting.step_seconds == pytest.approx(2.04, abs=0.02)
+    assert result.setting.step_seconds == pytest.approx(2.04, abs=0.02)
 
 
 def test_without_abandoning_every_batch_counts(tmp_path):
     rows = [(rank, 1.0, {"to_the_end": False}) for _ in range(10) for rank in range(3)]
     path = trace(tmp_path / "t.jsonl", rows, abandon=False)
-    assert [len(row) for row in recorded(trace_scenario(path, range(1)).asked, 1)] == [10]
+    assert [len(row) for row in recorded(trace_scenario(path, range(1)).setting, 1)] == [10]
 
 
 def test_a_rank_with_fewer_batches_repeats_them_more_often(tmp_path):
     rows = [(rank, 1.0 + at, {}) for rank in range(3) for at in range(8 if rank else 20)]
-    [few] = recorded(trace_scenario(trace(tmp_path / "t.jsonl", rows), range(1)).asked, 1)
+    [few] = recorded(trace_scenario(trace(tmp_path / "t.jsonl", rows), range(1)).setting, 1)
     assert len(few) == 20
     assert Counter(few) == {1.0 + at: 3 if at < 4 else 2 for at in range(8)}
 
@@ -118,7 +125,7 @@ def test_a_replaced_worker_keeps_its_original_step_times(tmp_path):
     rows = [(rank, 1.0, {}) for rank in range(2) for _ in range(9)]
     rows += [(2, 1.5, {})] * 5
     rows += [(2, 2.5, {"attempt": 2})] * 9 + [(2, 1.0, {"attempt": 3})] * 30
-    [result] = recorded(trace_scenario(trace(tmp_path / "t.jsonl", rows), range(1)).asked, 2)
+    [result] = recorded(trace_scenario(trace(tmp_path / "t.jsonl", rows), range(1)).setting, 2)
     assert set(result) == {2.5}, "the first attempt with enough samples"
 
 
@@ -135,7 +142,7 @@ def test_a_recorded_straggler_is_found_and_its_successor_is_not_slow(tmp_path, r
     ]
     result = trace_scenario(trace(tmp_path / "t.jsonl", rows, required=5), range(2))
     shape = JobShape(required=5, backups=1, iterations=3600)
-    comparison = compare([result.asked], [backupsync_rule(StragglerSpec(rule=rule), shape)], shape, 0)
+    comparison = compare([result.setting], [backupsync_rule(StragglerSpec(rule=rule), shape)], shape, 0)
     assert [
         (line.found, line.stragglers, line.false_steps, line.futile_steps) for line in comparison.lines
     ] == [(2, 2, 0, 0)]

@@ -7,15 +7,17 @@ import pytest
 
 from backupsync.analysis.mirrors import choose_mirrors
 from backupsync.spec import RunPolicy
-from backupsync_client.simulate import FIRST_SEED
 from backupsync_client.simulate.cluster.scheduler import NODE_DELETION_SECONDS
-from backupsync_client.simulate.cluster.spot_market import G4DN, P3, MachineChange
 from backupsync_client.simulate.cluster.spot_scenarios import REDISTRIBUTING_JOB, SPOT_BY_NAME, WAITING_JOB
 from backupsync_client.simulate.cluster.spot_simulation import (
     COPY_SECONDS,
+    G4DN,
+    P3,
+    MachineChange,
     simulate_spot_job,
     takes_both_copies,
 )
+from backupsync_client.simulate.comparison import FIRST_SEED
 
 HOUR = 3600
 MACHINES = tuple("abcdefgh")

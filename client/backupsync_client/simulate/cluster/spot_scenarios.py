@@ -8,8 +8,13 @@ from msgspec import Struct
 
 from backupsync.spec import BelowQuorum, RunPolicy
 from backupsync_client.simulate.cluster.job import Job
-from backupsync_client.simulate.cluster.spot_market import G4DN, P3, SpotMarket
-from backupsync_client.simulate.cluster.spot_simulation import SpotJobResult, simulate_spot_job
+from backupsync_client.simulate.cluster.spot_simulation import (
+    G4DN,
+    P3,
+    SpotJobResult,
+    SpotMarket,
+    simulate_spot_job,
+)
 
 SPOT: Final = "spot"
 """The scenario name that selects all of `SPOT_SCENARIOS`, which run on spot machines."""
