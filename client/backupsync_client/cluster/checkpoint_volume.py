@@ -28,7 +28,7 @@ from backupsync.spec.retired import is_retired
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, with_retries
 from backupsync_client.cluster.errors import ClusterError, Forbidden, Invalid, NotFound, TimedOut, Unreachable
-from backupsync_client.cluster.pod_exec import CommandOutput
+from backupsync_client.cluster.pod_exec import Container
 from backupsync_client.cluster.pods import is_running, list_pods
 from backupsync_client.cluster.stored_run import recent_loss, stored_runs
 from backupsync_client.cluster.types import Run, job_of
@@ -261,18 +261,28 @@ def owned_by(job: Object) -> dict[str, Any]:
 
 def _writer(job: Object, place: CheckpointLocation) -> tuple[Mapping[str, Any], Object]:
     """Return the PodSpec and the `runAs*` fields of the checkpoints' writer; empty for a deleted job."""
-    if not job["spec"]:
+    if is_deleted(job):
         return {}, {}
     parsed = parse_job(job)
     return pod_spec_of(parsed, place.role), user_of(parsed, place.role)
 
 
-def retained_volume(
-    connection: Connection, name: str, image: str | None
-) -> tuple[Object, CheckpointLocation, str]:
-    """Find the claim that a deleted job has left. Raises NotFound without it, or without `image`.
+def place_of(job: Object) -> CheckpointLocation:
+    """Return where a stored job, or the result of `deleted_job`, keeps its files."""
+    if is_deleted(job):
+        return CheckpointLocation("Claim", CHECKPOINT_DIRECTORY, True, "")
+    return checkpoint_location(parse_job(job), run_uid(job))
 
-    Returns a minimal object in place of the job, the checkpoints' location, and `image`.
+
+def is_deleted(job: Object) -> bool:
+    """Whether `job` is the result of `deleted_job`."""
+    return not job["spec"]
+
+
+def deleted_job(connection: Connection, name: str, image: str | None) -> Object:
+    """Return a minimal object for a job of which only the claim is left.
+
+    Raises NotFound without that claim, or without an `image` that can read it.
     """
     namespace = connection.namespace
     claim = claim_name(name)
@@ -290,9 +300,7 @@ def retained_volume(
             f"PersistentVolumeClaim {claim}; to read them, pass --image IMAGE with any image that has "
             "python3, such as the job's own or python:3-slim"
         )
-    deleted_job = {"metadata": {"name": name, "namespace": namespace}, "spec": {}}
-    place = CheckpointLocation("Claim", CHECKPOINT_DIRECTORY, True, "")
-    return deleted_job, place, image
+    return {"metadata": {"name": name, "namespace": namespace}, "spec": {}}
 
 
 @contextmanager
@@ -303,11 +311,16 @@ def pod_with_checkpoints(
     image: str | None,
     *,
     writable: bool = False,
-) -> Iterator[tuple[str, str]]:
-    """Yield the names of a pod and a container that have the job's checkpoints. Raises NotFound.
+) -> Iterator[Container]:
+    """Yield a container that has the job's checkpoints. Raises NotFound.
 
     That is their writer while it runs, and otherwise a temporary pod with `image` or the aggregator's.
     """
+    if is_deleted(job):
+        assert image is not None
+        with temporary_reader(connection, job, place, image, writable=writable) as reader:
+            yield reader
+        return
     info = job_of(job)
     writer = RETIRED_ROLE if info.retired and place.role == "worker" else place.role
     running = []
@@ -317,7 +330,7 @@ def pod_with_checkpoints(
             running.append(pod["metadata"]["name"])
     ended = info.state in ("Succeeded", "Failed")  # the pod may end while it is read
     if running and not (ended and place.durable):
-        yield running[-1], writer
+        yield Container(connection, running[-1], writer)
         return
     if place.kind == "Store":
         raise NotFound(
@@ -337,8 +350,8 @@ def pod_with_checkpoints(
 @contextmanager
 def temporary_reader(
     connection: Connection, job: Object, place: CheckpointLocation, image: str, *, writable: bool = False
-) -> Iterator[tuple[str, str]]:
-    """Start a `reader_pod`, yield its name and its container's, and delete it afterwards."""
+) -> Iterator[Container]:
+    """Start a `reader_pod`, yield its container, and delete it afterwards."""
     meta = job["metadata"]
     namespace = meta["namespace"]
     name = f"{meta['name']}-get-model-{secrets.token_hex(3)}"
@@ -353,7 +366,7 @@ def temporary_reader(
                 raise
             create(body=build(openshift=True))  # the namespace was unreadable, or another policy assigns IDs
         _await_running(connection, namespace, name, what)
-        yield name, CONTAINER
+        yield Container(connection, name, CONTAINER)
     finally:
         body = {"gracePeriodSeconds": 0, "propagationPolicy": "Background"}
         path = paths.core(namespace, "pods", name)
@@ -402,35 +415,18 @@ def _await_running(connection: Connection, namespace: str, name: str, what: str)
 
 def list_runs(connection: Connection, job: Object, remove: Sequence[str], image: str | None) -> list[Run]:
     """List the runs of `job` and of earlier jobs with its name. See `Client.checkpoints`."""
-    info = job_of(job)
-    place = checkpoint_location(parse_job(job), run_uid(job))
+    place = place_of(job)
     if place.kind == "Store" and not remove:
         return stored_runs(place.directory, run_uid(job))
     if place.kind != "Claim":
         raise Invalid(
-            f"job {info.name}: has no checkpoint PersistentVolumeClaim, so there are no earlier runs to "
-            f"list; {place.message}"
+            f"job {job['metadata']['name']}: has no checkpoint PersistentVolumeClaim, so there are no "
+            f"earlier runs to list; {place.message}"
         )
-    with pod_with_checkpoints(connection, job, place, image, writable=bool(remove)) as (pod, container):
-        current = run_directory(parse_job(job), run_uid(job))
-        return _run_script(connection, (info.namespace, pod, container), current, remove)
-
-
-def retained_runs(connection: Connection, name: str, remove: Sequence[str], image: str | None) -> list[Run]:
-    """Like `list_runs`, for the volume that the deleted job `name` has left."""
-    deleted_job, place, image = retained_volume(connection, name, image)
-    with temporary_reader(connection, deleted_job, place, image, writable=bool(remove)) as (pod, container):
-        return _run_script(connection, (connection.namespace, pod, container), "", remove)
-
-
-def _run_script(
-    connection: Connection, where: tuple[str, str, str], uid: str, remove: Sequence[str]
-) -> list[Run]:
-    command = ["python3", "-c", RUNS_SCRIPT, CHECKPOINT_DIRECTORY, uid, *remove]
-    with CommandOutput(connection, *where, command) as output:
-        stdout = output.read()
-        output.finish()
-    return read_runs(stdout or b"")
+    current = "" if is_deleted(job) else run_directory(parse_job(job), run_uid(job))
+    command = ["python3", "-c", RUNS_SCRIPT, CHECKPOINT_DIRECTORY, current, *remove]
+    with pod_with_checkpoints(connection, job, place, image, writable=bool(remove)) as container:
+        return read_runs(container.output_of(command))
 
 
 def read_runs(stdout: bytes) -> list[Run]:

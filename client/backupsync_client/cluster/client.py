@@ -9,21 +9,13 @@ from typing import Any, Literal, Self
 
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.access.auth import Impersonation
-from backupsync_client.cluster.checkpoint_volume import list_runs, retained_runs
-from backupsync_client.cluster.connection import (
-    FIELD_MANAGER,
-    MERGE_PATCH,
-    Connection,
-)
+from backupsync_client.cluster.checkpoint_volume import deleted_job, list_runs
+from backupsync_client.cluster.connection import FIELD_MANAGER, MERGE_PATCH, Connection, Object
 from backupsync_client.cluster.deletion import delete_by_name
-from backupsync_client.cluster.download import ModelRequest, fetch_model, fetch_retained, fetch_trace
+from backupsync_client.cluster.download import ModelRequest, fetch_model, fetch_trace
 from backupsync_client.cluster.errors import Invalid
 from backupsync_client.cluster.events import list_events
-from backupsync_client.cluster.explain import (
-    list_leases,
-    operator_warning,
-    read_details,
-)
+from backupsync_client.cluster.explain import list_leases, operator_warning, read_details
 from backupsync_client.cluster.files import read_files
 from backupsync_client.cluster.job_secret import secret_of
 from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
@@ -507,14 +499,11 @@ class Client:
         request = ModelRequest(
             out, averaged, None, overwrite, lambda text: warn(f"job {name}: {text}"), iteration
         )
-        if (document := find_job(self._connection, name)) is None:
-            files = fetch_retained(self._connection, name, request, image, best)
-            warning = outdated_model_warning(files[0], 0, is_running=False)
-        else:
-            files = fetch_model(self._connection, document, request, image, best)
-            job = job_of(document)
-            reached = job.progress.iteration if job.progress else 0
-            warning = outdated_model_warning(files[0], reached, is_running=job.state == "Running")
+        document = self._job_or_claim(name, image)
+        files = fetch_model(self._connection, document, request, image, best)
+        job = job_of(document)
+        reached = job.progress.iteration if job.progress else 0
+        warning = outdated_model_warning(files[0], reached, is_running=job.state == "Running")
         if warning and iteration is None:
             request.warn(warning)
         return files
@@ -581,9 +570,10 @@ class Client:
         Raises:
             Invalid: The job has no PersistentVolumeClaim of its own, or object store to list.
         """
-        if (job := find_job(self._connection, name)) is None:
-            return retained_runs(self._connection, name, remove, image)
-        return list_runs(self._connection, job, remove, image)
+        return list_runs(self._connection, self._job_or_claim(name, image), remove, image)
+
+    def _job_or_claim(self, name: str, image: str | None) -> Object:
+        return find_job(self._connection, name) or deleted_job(self._connection, name, image)
 
     def _patch(self, name: str, change: dict[str, Any]) -> Job:
         if self.get(name).retired:

@@ -5,9 +5,8 @@ from contextlib import suppress
 from typing import Final
 
 from backupsync.planner.kube import names
-from backupsync.planner.kube.checkpoint_storage import checkpoint_location
 from backupsync_client.cluster import paths
-from backupsync_client.cluster.checkpoint_volume import list_runs, parse_job, retained_runs
+from backupsync_client.cluster.checkpoint_volume import deleted_job, list_runs, place_of
 from backupsync_client.cluster.connection import Connection, Object, RetryPolicy, with_retries
 from backupsync_client.cluster.errors import ClusterError, Conflict, Forbidden, NotFound, TimedOut
 from backupsync_client.cluster.types import job_of
@@ -78,10 +77,10 @@ def _require_no_other_runs(connection: Connection, document: Object) -> None:
         f"{describe_job(connection, job.name)}: nothing was deleted, because PVC {names.claim_name(job.name)}"
     )
     try:
-        if checkpoint_location(parse_job(document), job.uid).kind == "Claim":
-            runs = list_runs(connection, document, (), None)
-        else:
-            runs = retained_runs(connection, job.name, (), job.images.get("aggregator"))
+        image = job.images.get("aggregator")
+        if place_of(document).kind != "Claim":  # the job itself does not mount the claim
+            document = deleted_job(connection, job.name, image)
+        runs = list_runs(connection, document, (), image)
     except ClusterError as error:
         raise Conflict(
             f"{refusal} may hold the results of earlier jobs, and cannot be read ({error}); to delete it "

@@ -28,12 +28,7 @@ from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.checkpoints.resume_iteration import CheckpointListing, files_of
 from backupsync.checkpoints.safetensors_file import Damaged, model_run, read_header
 from backupsync.errors import CheckpointError
-from backupsync.planner.kube.checkpoint_storage import (
-    aggregator_location,
-    checkpoint_location,
-    resume_uid,
-    run_uid,
-)
+from backupsync.planner.kube.checkpoint_storage import aggregator_location, resume_uid, run_uid
 from backupsync.runtime.file_status import exists
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec.pods import value_at
@@ -41,10 +36,10 @@ from backupsync_client.cluster import paths
 from backupsync_client.cluster.checkpoint_volume import (
     EMPTY_DIR_GONE,
     FIND_RUNS,
+    is_deleted,
     parse_job,
+    place_of,
     pod_with_checkpoints,
-    retained_volume,
-    temporary_reader,
 )
 from backupsync_client.cluster.connection import Connection, Object
 from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid, NotFound
@@ -298,15 +293,17 @@ def fetch_model(
     connection: Connection, job: Object, request: ModelRequest, image: str | None, best: bool = False
 ) -> list[Path]:
     """Download a cluster job's model, and return the files. See `Client.get_model`."""
-    request = request._replace(run=resume_uid(job))
+    request = request._replace(run=None if is_deleted(job) else resume_uid(job))
     info = job_of(job)
-    place = checkpoint_location(parse_job(job), run_uid(job))
+    place = place_of(job)
     if place.role != "aggregator":
         raise Invalid(
             f"job {info.name}: its script saves the model itself; list what it has written with "
             f"`backupsync files {info.name}`, and download it with `backupsync get-files {info.name}`"
         )
-    if best:
+    if is_deleted(job):
+        kind = "retained-best" if best else "retained"
+    elif best:
         kind = "best"
     elif info.state == "Succeeded" or value_at(job, "status", "memory", "progress", "phase") == "Succeeded":
         kind = "finished"  # also if a script has failed after its training loop
@@ -315,11 +312,16 @@ def fetch_model(
     if place.kind == "Store":
         return fetch_stored(place.directory, kind, request)
     command = model_command(place.directory, kind, request)
-    with pod_with_checkpoints(connection, job, place, image) as (pod, container):
+
+    def download(folder: Path, unusable: Collection[str]) -> str:
+        with CommandOutput(container, [*command, *unusable]) as output:
+            return unpack(output, folder)
+
+    with pod_with_checkpoints(connection, job, place, image) as container:
         try:
-            return _fetch_from_pod(connection, (info.namespace, pod, container), command, request)
+            return fetch_intact(download, request)
         except ClusterError as error:
-            if container != "aggregator" or isinstance(error, Conflict):
+            if container.name != "aggregator" or isinstance(error, Conflict):
                 raise
             job = connection.request("GET", paths.jobs(info.namespace, info.name), f"job {info.name}")
             if not job_of(job).finished:
@@ -330,30 +332,10 @@ def fetch_model(
     return fetch_model(connection, job, request, image, best)
 
 
-def fetch_retained(
-    connection: Connection, name: str, request: ModelRequest, image: str | None, best: bool = False
-) -> list[Path]:
-    """Download the latest model from the volume that the deleted job `name` has left."""
-    deleted_job, place, image = retained_volume(connection, name, image)
-    command = model_command(place.directory, "retained-best" if best else "retained", request)
-    with temporary_reader(connection, deleted_job, place, image) as (pod, container):
-        return _fetch_from_pod(connection, (connection.namespace, pod, container), command, request)
-
-
 def model_command(directory: str, kind: str, request: ModelRequest) -> list[str]:
     """Return the command that makes a pod send a model or checkpoint from `directory`."""
     choice = kind if request.iteration is None else f"{kind}@{request.iteration}"
     return ["python3", "-c", MODEL_SCRIPT, directory, choice]
-
-
-def _fetch_from_pod(
-    connection: Connection, where: tuple[str, str, str], command: list[str], request: ModelRequest
-) -> list[Path]:
-    def download(folder: Path, unusable: Collection[str]) -> str:
-        with CommandOutput(connection, *where, [*command, *unusable]) as output:
-            return unpack(output, folder)
-
-    return fetch_intact(download, request)
 
 
 def fetch_trace(connection: Connection, job: Object, out: Path) -> None:
@@ -367,8 +349,8 @@ def fetch_trace(connection: Connection, job: Object, out: Path) -> None:
         return
     command = ["python3", "-c", _TRACE_SCRIPT, place.traces]
     with (
-        pod_with_checkpoints(connection, job, place, None) as (pod, container),
-        CommandOutput(connection, info.namespace, pod, container, command) as output,
+        pod_with_checkpoints(connection, job, place, None) as container,
+        CommandOutput(container, command) as output,
         out.open("wb") as file,
     ):
         shutil.copyfileobj(output, file)

@@ -8,7 +8,7 @@ import sys
 import unicodedata
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import IO, Final, NamedTuple
 
@@ -16,21 +16,21 @@ import msgspec
 
 from backupsync import reasons
 from backupsync.checkpoints.layout import UID_PATTERN
-from backupsync.planner.kube.checkpoint_storage import checkpoint_location, resume_uid, run_uid
+from backupsync.planner.kube.checkpoint_storage import resume_uid
 from backupsync.runtime.working_directory import OWN_DIRECTORY, collision_directory
 from backupsync.upload.working_copy import COPY_LOG
 from backupsync_client.cluster.checkpoint_volume import (
     CONTAINER,
     FIND_RUNS,
-    parse_job,
+    deleted_job,
+    is_deleted,
+    place_of,
     pod_with_checkpoints,
-    retained_volume,
-    temporary_reader,
 )
 from backupsync_client.cluster.connection import Connection
 from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid, NotFound
 from backupsync_client.cluster.existing_files import DownloadLog, require_replaceable
-from backupsync_client.cluster.pod_exec import CommandOutput
+from backupsync_client.cluster.pod_exec import CommandOutput, Container
 from backupsync_client.cluster.pods import is_running, list_pods
 from backupsync_client.cluster.types import File, job_of
 from backupsync_client.cluster.watch import find_job
@@ -102,8 +102,7 @@ class _Origin(msgspec.Struct):
 class _Source(NamedTuple):
     """A directory in a running container, and the UID of the run whose files it has."""
 
-    pod: str
-    container: str
+    container: Container
     directory: str
     run: str | None
     """None for a deleted job, whose files are in the newest run below the directory."""
@@ -136,7 +135,7 @@ def read_files(
     errors = []
     for worker, source in workers.items():  # first, as their pods end soon, and the volume may be unreadable
         try:
-            apart += _read(connection, source, request, f"{collision_directory(worker)}/")
+            apart += _read(source, request, f"{collision_directory(worker)}/")
         except ClusterError as error:
             errors.append(error)
     run = next(iter(workers.values())).run
@@ -155,31 +154,38 @@ def _waiting_workers(connection: Connection, name: str) -> dict[int, _Source]:
         condition.reason for condition in job_of(job).conditions
     ):
         return {}
-    directory = checkpoint_location(parse_job(job), run_uid(job)).directory
+    directory = place_of(job).directory
     return {
-        replica.rank: _Source(pod["metadata"]["name"], replica.role, directory, resume_uid(job))
+        replica.rank: _Source(
+            Container(connection, pod["metadata"]["name"], replica.role), directory, resume_uid(job)
+        )
         for replica, pod in list_pods(connection, connection.namespace, name, job["metadata"]["uid"])
         if replica.role == "worker" and replica.rank and is_running(replica, pod)
     }
 
 
 def _read_volume(connection: Connection, name: str, image: str | None, request: _Request) -> list[File]:
-    with _volume(connection, name, image) as source:
+    job = find_job(connection, name) or deleted_job(connection, name, image)
+    place = place_of(job)
+    if place.kind == "Store":
+        raise Invalid(f"job {name}: has no volume; its files are in {place.directory}")
+    run = None if is_deleted(job) else resume_uid(job)
+    with pod_with_checkpoints(connection, job, place, image) as container:
         try:
-            return _read(connection, source, request)
+            return _read(_Source(container, place.directory, run), request)
         except ClusterError:
-            if source.container == CONTAINER or _is_running(connection, name, source.pod):
+            if container.name == CONTAINER or _is_running(connection, name, container.pod):
                 raise
     return _read_volume(connection, name, image, request)  # the pod ended, but its volume may remain
 
 
-def _read(connection: Connection, source: _Source, request: _Request, prefix: str = "") -> list[File]:
+def _read(source: _Source, request: _Request, prefix: str = "") -> list[File]:
     which = "newest" if source.run is None else "this"
     if request.has_several_sources:
         which = "part"
     action = "list" if request.out is None else "send"
     command = ["python3", "-c", FILES_SCRIPT, source.directory, which, action, *request.paths]
-    with CommandOutput(connection, connection.namespace, source.pod, source.container, command) as output:
+    with CommandOutput(source.container, command) as output:
         stream = io.BufferedReader(output, _CHUNK)
         files = list(receive(stream, request.out, source.run, overwrite=request.overwrite, prefix=prefix))
         output.finish()
@@ -218,21 +224,6 @@ def _merge(on_volume: list[File], apart: list[File], request: _Request, run: str
 def _is_running(connection: Connection, job: str, name: str) -> bool:
     pods = list_pods(connection, connection.namespace, job)
     return any(pod["metadata"]["name"] == name and is_running(replica, pod) for replica, pod in pods)
-
-
-@contextmanager
-def _volume(connection: Connection, name: str, image: str | None) -> Iterator[_Source]:
-    """Yield the place at which to read the files on a job's volume."""
-    if (job := find_job(connection, name)) is None:
-        deleted_job, place, image = retained_volume(connection, name, image)
-        with temporary_reader(connection, deleted_job, place, image) as (pod, container):
-            yield _Source(pod, container, place.directory, None)
-        return
-    place = checkpoint_location(parse_job(job), run_uid(job))
-    if place.kind == "Store":
-        raise Invalid(f"job {name}: has no volume; its files are in {place.directory}")
-    with pod_with_checkpoints(connection, job, place, image) as (pod, container):
-        yield _Source(pod, container, place.directory, resume_uid(job))
 
 
 def receive(

@@ -3,7 +3,7 @@
 import io
 import json
 import ssl
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection
@@ -16,25 +16,32 @@ _ERROR: Final = 3
 """The channel of the exit status. In v4.channel.k8s.io, the first byte of each frame is its channel."""
 
 
+class Container(NamedTuple):
+    """A running container in the namespace of `connection`."""
+
+    connection: Connection
+    pod: str
+    name: str
+
+    def output_of(self, command: list[str]) -> bytes:
+        """Run a command to its end, and return its stdout. Raises ClusterError if it fails."""
+        with CommandOutput(self, command) as output:
+            stdout = output.read()
+            output.finish()
+        return stdout or b""
+
+
 class CommandOutput(io.RawIOBase):
     """The stdout of a command in a container, as a file. `finish` checks the exit status."""
 
-    def __init__(
-        self,
-        connection: Connection,
-        namespace: str,
-        pod: str,
-        container: str,
-        command: list[str],
-        *,
-        stdin: bool = False,
-    ) -> None:
-        query = [("container", container), ("stdout", "true"), ("stderr", "true")]
+    def __init__(self, container: Container, command: list[str], *, stdin: bool = False) -> None:
+        connection = container.connection
+        query = [("container", container.name), ("stdout", "true"), ("stderr", "true")]
         if stdin:
             query.append(("stdin", "true"))
         query += [("command", part) for part in command]
-        path = paths.core(namespace, "pods", pod, "exec")
-        self._what = f"pod {pod}"
+        path = paths.core(connection.namespace, "pods", container.pod, "exec")
+        self._what = f"pod {container.pod}"
         self._host = connection.host
         self._socket = connection.websocket(path, self._what, query=query)
         self._ready = b""

@@ -19,7 +19,7 @@ from backupsync.planner.kube.checkpoint_storage import (
 from backupsync.planner.kube.template_validation import template_problems
 from backupsync.spec.quantities import parse_quantity
 from backupsync_client.cluster import paths
-from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job, submitted_job
+from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job, place_of, submitted_job
 from backupsync_client.cluster.connection import MERGE_PATCH, Connection, Object, with_retries
 from backupsync_client.cluster.deletion import delete_job
 from backupsync_client.cluster.errors import Conflict, Ended, Forbidden, Invalid, NotFound, TimedOut
@@ -192,7 +192,7 @@ def _require_stopped(job: Job, option: str) -> None:
 
 def _require_own_checkpoints(earlier: Object, new: Object) -> None:
     """Raise Conflict if the `new` job would start over in the `earlier` one's checkpoints, and fail."""
-    before = checkpoint_location(parse_job(earlier), run_uid(earlier))
+    before = place_of(earlier)
     progress = job_of(earlier).progress
     has_checkpoints = before.role == "aggregator" and before.durable and progress and progress.iteration
     if has_checkpoints and before == checkpoint_location(submitted_job(new), ""):
@@ -248,7 +248,7 @@ def _in_directory(submission: Submission, run: str) -> Submission:
 
 
 def _where_files_stay(earlier: Object, new: Object) -> str:
-    before = checkpoint_location(parse_job(earlier), run_uid(earlier))
+    before = place_of(earlier)
     if not before.durable:
         return "it kept no files"
     if before.directory == checkpoint_location(submitted_job(new), "").directory:

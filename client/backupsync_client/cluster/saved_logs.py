@@ -10,7 +10,6 @@ from backupsync.runtime.working_directory import saved_output_paths
 from backupsync_client.cluster.checkpoint_volume import parse_job, pod_with_checkpoints
 from backupsync_client.cluster.connection import Connection
 from backupsync_client.cluster.logs import Selection, latest_attempt, read_logs
-from backupsync_client.cluster.pod_exec import CommandOutput
 from backupsync_client.cluster.pods import Pod, list_pods
 from backupsync_client.cluster.types import LogLine
 from backupsync_client.cluster.watch import find_job
@@ -62,16 +61,8 @@ def _saved_lines(connection: Connection, job: Job, rank: int, attempts: Iterable
         return []
     with pod_with_checkpoints(connection, resource, place, None) as reader:
         for attempt in attempts:
-            command = [
-                "python3",
-                "-c",
-                _PRINT_FILES,
-                *saved_output_paths(place.directory, uid, rank, attempt),
-            ]
-            with CommandOutput(connection, job.namespace, *reader, command) as output:
-                saved = output.read()
-                output.finish()
-            if saved:
+            files = saved_output_paths(place.directory, uid, rank, attempt)
+            if saved := reader.output_of(["python3", "-c", _PRINT_FILES, *files]):
                 pod = pod_name(job.name, ReplicaId("worker", rank, attempt))
                 return [
                     LogLine(pod=pod, role="worker", rank=rank, attempt=attempt, time="", text=text)

@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 from message_facts import mentions
@@ -109,11 +110,12 @@ def reused_claim(fake):
 
 @pytest.mark.usefixtures("reused_claim")
 def test_a_claim_is_deleted_only_once_no_other_run_has_results_on_it(client, fake, claim, monkeypatch):
-    def run_here(_connection, _where, uid, remove):
-        return read_runs(kept(claim, *remove, current=uid).stdout)
+    def run_here(command):
+        uid, *remove = command[4:]
+        return kept(claim, *remove, current=uid).stdout
 
-    monkeypatch.setattr(checkpoint_volume, "pod_with_checkpoints", lambda *_, **__: nullcontext(("pod", "")))
-    monkeypatch.setattr(checkpoint_volume, "_run_script", run_here)
+    container = SimpleNamespace(output_of=run_here)
+    monkeypatch.setattr(checkpoint_volume, "pod_with_checkpoints", lambda *_, **__: nullcontext(container))
     (claim / "uid-digits" / "claims").mkdir(parents=True)
     (claim / "uid-digits" / "model.safetensors").touch()
     with pytest.raises(Conflict, match=r"other runs \(old\).*--all-runs"):

@@ -16,6 +16,7 @@ from backupsync_client.cluster import ClusterError, Conflict, Invalid, NotFound,
 from backupsync_client.cluster.checkpoint_volume import RUNS_SCRIPT, parse_job, read_runs, reader_pod
 from backupsync_client.cluster.events import belongs_to_job
 from backupsync_client.cluster.files import FILES_SCRIPT, receive
+from backupsync_client.cluster.pod_exec import Container
 from backupsync_client.cluster.types import job_of
 
 from .cluster_objects import JOB, job_object, pod_object, pod_path
@@ -211,7 +212,8 @@ def pods(fake, tmp_path, monkeypatch):
         write(directory, {f"out/part-{rank}": str(rank), "same": "equal", "log": f"of {rank}"})
 
     class LocalOutput(io.BytesIO):
-        def __init__(self, _connection, _namespace, pod, _container, sent):
+        def __init__(self, container, sent):
+            pod = container.pod
             if not directories[pod].exists():
                 raise ClusterError(f"pod {pod}: the connection was lost")
             self.result = script(directories[pod], *sent[4:])
@@ -221,7 +223,8 @@ def pods(fake, tmp_path, monkeypatch):
             assert self.result.returncode == 0, self.result.stderr
 
     monkeypatch.setattr(files, "CommandOutput", LocalOutput)
-    monkeypatch.setattr(files, "pod_with_checkpoints", lambda *_: nullcontext(("reader", "reader")))
+    reader = Container(None, "reader", "reader")
+    monkeypatch.setattr(files, "pod_with_checkpoints", lambda *_: nullcontext(reader))
     return list(directories.values())
 
 

@@ -12,7 +12,7 @@ from backupsync.planner.kube.checkpoint_storage import checkpoint_location
 from backupsync.planner.kube.names import CHECKPOINT_DIRECTORY
 from backupsync.spec.retired import UPGRADE_STEP
 from backupsync_client.cli.app import app
-from backupsync_client.cluster import Invalid, checkpoint_volume, download, files
+from backupsync_client.cluster import Invalid, checkpoint_volume, download, files, pod_exec
 from backupsync_client.cluster.checkpoint_volume import parse_job, reader_pod
 
 from .cluster_objects import JOB, JOBS, PODS, job_object
@@ -51,14 +51,14 @@ def commands(monkeypatch):
     ran = []
 
     class Output(io.BytesIO):
-        def __init__(self, _connection, _namespace, pod, container, command):
+        def __init__(self, container, command):
             super().__init__(b"[]" if command[2] == checkpoint_volume.RUNS_SCRIPT else b"")
-            ran.append((pod, container, *command[3:]))
+            ran.append((container.pod, container.name, *command[3:]))
 
         def finish(self):
             pass
 
-    for module in (checkpoint_volume, download, files):
+    for module in (pod_exec, download, files):
         monkeypatch.setattr(module, "CommandOutput", Output)
     monkeypatch.setattr(checkpoint_volume, "_await_running", lambda *_: None)
     return ran

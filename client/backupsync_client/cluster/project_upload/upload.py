@@ -11,7 +11,7 @@ from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, with_retries
 from backupsync_client.cluster.deletion import request_deletion
 from backupsync_client.cluster.errors import ClusterError, Ended, Forbidden, NotFound, TimedOut
-from backupsync_client.cluster.pod_exec import CommandOutput
+from backupsync_client.cluster.pod_exec import CommandOutput, Container
 from backupsync_client.cluster.references import find_object
 from backupsync_client.cluster.types import job_of
 from backupsync_client.cluster.watch import find_job
@@ -172,8 +172,8 @@ def _send(connection: Connection, job: Object, pod: Object, archive: bytes, prog
     file = container["command"][-1]
     sha256 = job["spec"]["program"]["archive"]["sha256"]
     command = [*names.UPLOAD_COMMAND, "receive", file, sha256, str(len(archive))]
-    where = connection.namespace, pod["metadata"]["name"], names.UPLOAD_CONTAINER
-    with CommandOutput(connection, *where, command, stdin=True) as running:
+    receiver = Container(connection, pod["metadata"]["name"], names.UPLOAD_CONTAINER)
+    with CommandOutput(receiver, command, stdin=True) as running:
         for start in range(0, len(archive), _CHUNK):
             running.send(archive[start : start + _CHUNK])
             progress(min(start + _CHUNK, len(archive)), "")
