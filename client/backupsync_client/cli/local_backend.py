@@ -42,7 +42,6 @@ from backupsync_client.job_details import JobDetails
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.aggregator_client import read_port
 from backupsync_client.local.events import read_events
-from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import read_details
 from backupsync_client.local.progress.reporters import event_line
 from backupsync_client.local.progress.status import render_status
@@ -53,7 +52,7 @@ from backupsync_client.local.state_directory import (
     local_options,
     status_document,
 )
-from backupsync_client.local.validation import validate_update
+from backupsync_client.local.validation import can_resume, validate_update
 from backupsync_client.retired_jobs import RETIRED_ROLE
 
 _LOG_PIECE_BYTES: Final = 1 << 20
@@ -351,7 +350,7 @@ class LocalBackend(Struct, frozen=True):
         directory = self.job(job)
         before = directory.read_job().spec.run_policy.suspend
         changed = edit_spec(directory, "runPolicy", {"suspend": wanted})
-        loses_work = not kind_of(changed.spec).can_resume and directory.read_status().phase == "Running"
+        loses_work = not can_resume(changed.spec) and directory.read_status().phase == "Running"
         refusal = why_not_suspended(on_cluster=False) if loses_work else ""
         message = describe_suspension(job, self.flags, before=before, wanted=wanted, refusal=refusal)
         return structs.replace(_changed(changed, message), code=1 if wanted and refusal else 0)

@@ -4,7 +4,7 @@ The job's lock allows one engine per job, and no process outlives its engine.
 """
 
 import time
-from contextlib import ExitStack, suppress
+from contextlib import nullcontext, suppress
 from multiprocessing.connection import wait
 
 from msgspec import structs
@@ -43,13 +43,12 @@ from backupsync.runtime.termination_message import (
 from backupsync.spec import BackupSyncJob
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
 from backupsync_client.local.events import Event, Observer, Snapshot, append_event, event
-from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.launch_config import LaunchBuilder
 from backupsync_client.local.processes import ErrorShortener, ProcessConfig, ProcessTable
 from backupsync_client.local.program_output import OutputReader
 from backupsync_client.local.progress.status import startup_message
 from backupsync_client.local.signals import SecondInterrupt, StopSignals
-from backupsync_client.local.sockets import reserved_port, runtime_directory
+from backupsync_client.local.sockets import reserved_free_port, reserved_port, runtime_directory
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, RunSettings
 from backupsync_client.local.validation import changes, require_capacity, validate_update
 from backupsync_client.local.virtual_time import with_process_count
@@ -132,11 +131,10 @@ class Engine:
             reserved_port(
                 self._settings.endpoint_port, any_other=not self._job.spec.aggregation.wire.port
             ) as port,
-            ExitStack() as stack,
+            reserved_free_port() if self._job.spec.is_ddp else nullcontext(0) as self._rendezvous_port,
         ):
             settings = structs.replace(self._settings, endpoint_port=port)
             self._launches = LaunchBuilder(self._directory, settings, runtime, self._log_format)
-            self._worker_config = stack.enter_context(kind_of(self._job.spec).worker_launcher(self._launches))
             self._processes = ProcessTable(self._prepare, shows_output=self._shows_output)
             try:
                 self._loop()
@@ -347,8 +345,10 @@ class Engine:
                 client.close()
 
     def _prepare(self, replica: ReplicaId, starts: int) -> ProcessConfig:
+        if replica.role == "worker" and self._job.spec.is_ddp:
+            return self._launches.ddp_worker(self._job, replica, starts, self._status, self._rendezvous_port)
         if replica.role == "worker":
-            worker = self._worker_config(self._job, replica, starts, self._status)
+            worker = self._launches.worker(self._job, replica, starts)
             return self._launches.with_shown_output(worker) if self._shows_program else worker
         if replica.role == "shard":
             return self._launches.shard(self._job, replica)

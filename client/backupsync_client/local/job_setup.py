@@ -29,10 +29,10 @@ from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.engine import Engine
 from backupsync_client.local.events import Observer, append_event, event
 from backupsync_client.local.forkserver import start_forkserver
-from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.launch_config import choose_port, worker_threads
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, RunSettings, has_checkpoint
 from backupsync_client.local.validation import (
+    can_resume,
     changes,
     require_capacity,
     require_training_packages,
@@ -271,7 +271,7 @@ def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, sett
     before = settings.working_directory
     # The checkpoints of a script and those of the aggregator are not interchangeable.
     check_same_kind(name, job.spec, stopped)
-    if status.begun and not kind_of(job.spec).can_resume:
+    if status.begun and not can_resume(job.spec):
         raise BackupSyncError(
             f"spec.program.resumes: is not set, so job {name} cannot continue its earlier run; start over "
             "with --replace, or set the field (--script-resumes) if the script loads its own checkpoints"

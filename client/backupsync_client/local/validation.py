@@ -10,8 +10,8 @@ from backupsync.errors import BackupSyncError
 from backupsync.runtime.operating_system import require_linux
 from backupsync.runtime.process import require_open_files
 from backupsync.spec import BackupSyncJob, JobSpec, Problem
+from backupsync.spec.ddp import FIXED_SIZE
 from backupsync_client.local.forkserver import call_in_fork
-from backupsync_client.local.job_kinds import kind_of
 
 _FILES_IN_ENGINE: Final = 2
 """The file descriptors that `backupsync run` keeps open per worker: the pipes to its process."""
@@ -57,11 +57,22 @@ def validate_update(before: BackupSyncJob, after: BackupSyncJob, *, is_suspended
             "checkpoint.everyIterations can change while a job runs; stop the job, edit its manifest and "
             "start it again"
         )
-    kind = kind_of(before.spec)
     # A job that cannot resume may refuse its suspension, and train on.
-    if not (before.spec.run_policy.suspend and (is_suspended or kind.can_resume)):
-        kind.check_scaling(after.spec)
+    is_stopping = before.spec.run_policy.suspend and (is_suspended or can_resume(before.spec))
+    size = before.spec.aggregation.total
+    total = after.spec.aggregation.total
+    if before.spec.is_ddp and total != size and not is_stopping:
+        how = "suspend or stop the job first" if can_resume(before.spec) else "stop the job and start over"
+        raise BackupSyncError(
+            f"spec.aggregation: workers + backupWorkers = {total}: {FIXED_SIZE}; keep the sum at {size}, "
+            f"or {how}"
+        )
     return after
+
+
+def can_resume(spec: JobSpec) -> bool:
+    """Whether a stopped job continues from a checkpoint, which in DDP mode is up to its script."""
+    return not spec.is_ddp or bool(spec.program.resumes)
 
 
 def _spec_of(job: BackupSyncJob) -> dict[str, Any]:

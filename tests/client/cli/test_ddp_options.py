@@ -12,9 +12,8 @@ from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import SkipPolicy, parse_manifest
 from backupsync_client.cli.job_source import JobOptions
-from backupsync_client.cli.script_rerun import reason_to_replace
+from backupsync_client.cli.script_rerun import local_rank_warning, reason_to_replace
 from backupsync_client.formatting import with_option
-from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.job_setup import RunOptions, check_can_start, prepare
 from backupsync_client.local.launch_config import Gpus
 from backupsync_client.local.state_directory import JobDirectory
@@ -228,5 +227,5 @@ def test_each_worker_sees_only_its_own_gpus():
 )
 def test_a_script_that_singles_out_local_rank_zero_gets_a_warning(line, warns):
     Path("train.py").write_text(f"import os\n{line}\n")
-    assert ("line 2" in kind_of(job_of("--workers 2 train.py").spec).script_warning(Path())) == warns
-    assert not kind_of(job_of("--processes 2 train.py").spec).script_warning(Path())
+    assert ("line 2" in local_rank_warning(job_of("--workers 2 train.py").spec, Path())) == warns
+    assert not local_rank_warning(job_of("--processes 2 train.py").spec, Path())

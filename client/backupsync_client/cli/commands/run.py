@@ -17,7 +17,7 @@ from backupsync.runtime.file_status import is_file
 from backupsync.runtime.formatting import format_count
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.operating_system import require_linux
-from backupsync.spec import BackupSyncJob
+from backupsync.spec import BackupSyncJob, JobSpec
 from backupsync.spec.defaults import Backend, defaults_of, resolved_job
 from backupsync.spec.manifest import manifest_warnings, parse_manifest_file
 from backupsync.spec.overrides import Override
@@ -25,13 +25,12 @@ from backupsync_client.cli.commands.run_debug import check_debug_options, run_de
 from backupsync_client.cli.job_source import DryRunOption, JobOptions, JobSource, is_script, to_yaml
 from backupsync_client.cli.options import Manifest, SetOption, StateDir, option_group, parse_overrides
 from backupsync_client.cli.output import INTERRUPTED, print_message, print_warning
-from backupsync_client.cli.script_rerun import reason_to_replace
+from backupsync_client.cli.script_rerun import local_rank_warning, reason_to_replace
 from backupsync_client.cli.validation import check_job, raise_problems, read_job
 from backupsync_client.cli.worker_template import parse_variables
 from backupsync_client.console import LiteralConsole, print_text
 from backupsync_client.formatting import defaults_text, with_option
 from backupsync_client.local.events import NullObserver, Observer
-from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.job_setup import (
     PreparedJob,
     RunOptions,
@@ -45,7 +44,7 @@ from backupsync_client.local.progress.reporters import DdpProgress, LiveProgress
 from backupsync_client.local.progress.summary import render_summary
 from backupsync_client.local.signals import SecondInterrupt
 from backupsync_client.local.state_directory import JobDirectory, state_dir_option, state_root
-from backupsync_client.local.validation import torch_warnings
+from backupsync_client.local.validation import can_resume, torch_warnings
 from backupsync_client.local.virtual_time import virtual_profile
 
 _RESUME_ITERATION: Final = "checkpoint.resumeIteration"
@@ -225,7 +224,7 @@ def run(
             print_message(f"job {directory.name}: starting a new run, because the earlier one {replaced}")
         if prepared.settings.standalone and not standalone:
             print_message(f"job {directory.name}: keeps --standalone from its earlier run, until --replace")
-        warning = kind_of(job.spec).script_warning(program_directory_of(manifest))
+        warning = local_rank_warning(job.spec, program_directory_of(manifest))
         if warning and not prepared.settings.standalone:
             print_message(warning)
         raise typer.Exit(_run(prepared, outputs, options, quiet))
@@ -246,7 +245,7 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
         f"mode {aggregation.mode}",
         format_count(aggregation.workers, "worker"),
         format_count(aggregation.backup_workers, "backup worker"),
-        kind_of(job.spec).training_summary(),
+        _training_summary(job.spec),
     ]
     if aggregation.steps > 1:
         facts.append(f"{aggregation.steps} local steps")
@@ -260,6 +259,15 @@ def validate(manifest: Manifest, settings: SetOption = None) -> None:
             print_text(f"  defaults {place}: {defaults_text(values)}")
     for remark in (*warnings, *manifest_warnings(manifest), *torch_warnings(job)):
         print_message(f"{manifest}: {remark}")
+
+
+def _training_summary(spec: JobSpec) -> str:
+    if spec.is_ddp:
+        return f"{spec.program.target} in DDP mode"
+    training = spec.training
+    ends = {"iteration": training.iterations, "example": training.examples, "epoch": training.epochs}
+    end = next(format_count(value, unit) for unit, value in ends.items() if value is not None)
+    return f"batch size {training.batch_size}, {end}"
 
 
 def _read(source: JobSource, text: str, dry_run: bool, standalone: bool) -> BackupSyncJob:
@@ -417,7 +425,7 @@ def _resume_hint(prepared: PreparedJob) -> str:
         arguments = with_option(arguments, f"--set {_RESUME_ITERATION}={iteration}")
     if option := state_dir_option(prepared.directory.root):
         arguments = with_option(arguments, option)
-    if not kind_of(spec).can_resume:
+    if not can_resume(spec):
         arguments = with_option(arguments, "--script-resumes")
         return f"if the script loads its own checkpoints, resume with `backupsync run {arguments}`"
     return f"resume with `backupsync run {arguments}`"

@@ -19,7 +19,6 @@ from backupsync.spec.job import KIND
 from backupsync_client import job_types
 from backupsync_client.job_details import JobDetails, LocalRun, Unattended
 from backupsync_client.local.events import Event, Snapshot
-from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.state_directory import JobDirectory
 
 
@@ -81,7 +80,10 @@ def phase_of(snapshot: Snapshot) -> str:
     if snapshot.status.scripts is not None:
         return "Finishing"
     if snapshot.aggregator is not None and snapshot.status.phase == "Running":
-        phase = kind_of(snapshot.job.spec).phase(snapshot.aggregator)
+        phase = snapshot.aggregator.phase
+        states = {member.state for member in snapshot.aggregator.members}
+        if snapshot.job.spec.is_ddp and phase == "Training" and states == {"Fenced"}:
+            return "Finishing"
         return "Finishing" if phase == "Succeeded" else phase  # the scripts may still fail
     return snapshot.status.phase
 

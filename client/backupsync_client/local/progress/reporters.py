@@ -27,7 +27,6 @@ from backupsync_client.formatting import (
     without_repeated_ending,
 )
 from backupsync_client.local.events import Event, Snapshot
-from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import phase_of
 from backupsync_client.local.progress.output_printer import QUIET_SECONDS, OutputPrinter
 from backupsync_client.local.progress.status import render_live
@@ -214,8 +213,8 @@ def progress_line(snapshot: Snapshot) -> str:
         return f"{head}  iteration {count(status.iteration)}  {AGGREGATOR_SILENT_TEXT}"
     if hang_text(status) and snapshot.status.active:
         return f"{head}  iteration {count(status.iteration)}  {hang_text(status)}"
-    if not status.iteration and (waiting := kind_of(snapshot.job.spec).before_first_step):
-        return f"{head}  {waiting}"
+    if not status.iteration and snapshot.job.spec.is_ddp:
+        return f"{head}  waiting for the script's first training step"
     total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
     live = sum(member.state == "Live" for member in status.members)
     dropped = sum(member.dropped for member in status.members)

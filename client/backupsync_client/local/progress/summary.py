@@ -22,7 +22,6 @@ from backupsync.spec import BackupSyncJob
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.formatting import clock, count, format_metric, seconds
 from backupsync_client.largest_loss import recovery_remedy
-from backupsync_client.local.job_kinds import kind_of
 from backupsync_client.local.progress.details import stored_details
 from backupsync_client.local.state_directory import has_checkpoint, latest_checkpoint
 from backupsync_client.relevance import current_breakdown, without_minor_remedies
@@ -307,8 +306,9 @@ def _output_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
         yield "report", str(summary.report_path)
         yield "trace", summary.trace
     yield "logs", summary.logs
-    if hint := kind_of(summary.job.spec).logs_hint:
-        yield "", hint.format(job=summary.job.metadata.name, place=summary.place)
+    if summary.job.spec.is_ddp:
+        command = f"backupsync logs {summary.job.metadata.name} {summary.place} --all"
+        yield "", f"for the output of all ranks: {command}"
 
 
 def _model_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
