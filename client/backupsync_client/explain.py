@@ -70,7 +70,9 @@ def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
     if not job.finished:
         named = {rank for finding in findings for rank in finding.ranks}
         slow = (w for w in job.ranks if w.verdict in SLOW_VERDICTS and not answer.is_repeated_by(w))
-        lines += _health_lines(worker for worker in slow if job.ddp or worker.rank not in named)
+        lines += straggler_text.describe_health(
+            worker for worker in slow if job.ddp or worker.rank not in named
+        )
     lines += details.notes
     said = [answer.shown_why, *lines]
     events = [event for event in _current_events(details) if not _is_duplicate(event, said)]
@@ -134,11 +136,6 @@ def _about_the_job(
     yield from _histories(job)
 
 
-def _health_lines(workers: Iterable[Member]) -> Iterator[str]:
-    health = (straggler_text.RankHealth(w.rank, w.attempt, w.verdict, w.reason) for w in workers)
-    return straggler_text.describe_health(health)
-
-
 def _dated(at: datetime | None) -> str:
     return f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC " if at else ""
 
@@ -173,7 +170,7 @@ def explain_stragglers(job: Job) -> Iterator[str]:
         yield from notes
         if not can_detect(rule, workers + backups):
             return
-    yield from _health_lines(assessed)
+    yield from straggler_text.describe_health(assessed)
 
 
 def _with_window_in_use(rule: StragglerSpec, progress: Progress | None) -> tuple[StragglerSpec, list[str]]:

@@ -14,21 +14,20 @@ from backupsync.runtime.formatting import format_count, name_workers
 from backupsync.spec import Mode
 from backupsync.spec.retired import UPGRADE_STEP
 from backupsync_client.formatting import age, clock, count, defaults_text
-from backupsync_client.job_details import JobDetails
-from backupsync_client.job_types import Job
-from backupsync_client.largest_loss import recovery_remedy
+from backupsync_client.job_details import JobDetails, LocalRun, recovery_remedy
+from backupsync_client.job_types import Aggregation, Job
 from backupsync_client.status_view import (
     ConditionLines,
     ShardRow,
-    ShardTable,
-    Title,
     WorkerRow,
-    WorkerTable,
     device_line,
     hang_lines,
+    heading,
     metrics_line,
     progress_bar,
     render_job_time,
+    shard_table,
+    worker_table,
 )
 
 MAX_ROWS: Final = 40
@@ -87,26 +86,22 @@ def render_progress(details: JobDetails, rows: int = MAX_ROWS, width: int | None
     shard_rows = min(len(shards), max(1, rows - len(workers) - _SHARD_TABLE_LINES, rows // 3))
     if workers:
         worker_rows = max(1, rows - shard_rows - _SHARD_TABLE_LINES) if shards else rows
-        parts += [Text(), WorkerTable(workers, worker_rows, width, active=details.is_active)]
+        parts += [Text(), worker_table(workers, worker_rows, width, active=details.is_active)]
     absent = {worker.rank for worker in details.job.ranks} - {row.rank for row in workers}
     if local is not None and workers and absent:
         parts.append(Text(f"not connected: {name_workers(absent)}", style="dim"))
     if shards:
-        parts += [Text(), ShardTable(shards, shard_rows, width, active=details.is_active)]
+        parts += [Text(), shard_table(shards, shard_rows, width, active=details.is_active)]
     return Group(*parts)
 
 
 def _title(details: JobDetails) -> Text:
     job = details.job
-    size = job.aggregation
-    state = "Suspending" if job.suspend and job.state == "Running" else job.state
-    shards = len(job.shards) if isinstance(size.shards, str) else size.shards
-    mode = "DDP" if job.ddp else size.mode
-    title = Title(job.name, state, mode, size.workers, size.backup_workers, size.local_steps or 1, shards)
     if details.local is not None:
-        return _local_title(title._replace(phase=details.local.phase), details)
-    live = live_workers_if_known(job.workers.live, job.conditions)
-    text = title.render(None if job.finished else live, job.workers.desired)
+        return _local_title(job, details.local, is_active=details.is_active)
+    state = "Suspending" if job.suspend and job.state == "Running" else job.state
+    live = None if job.finished else live_workers_if_known(job.workers.live, job.conditions)
+    text = _heading_with_sizes(job, state, job.aggregation, live, job.workers.desired)
     if job.deleting:
         text.append("  being deleted", "bold yellow")
     took = job.completion_time - job.start_time if job.completion_time and job.start_time else None
@@ -114,15 +109,30 @@ def _title(details: JobDetails) -> Text:
     return text.append(f"  {duration}  in {job.namespace}", "dim")
 
 
-def _local_title(title: Title, details: JobDetails) -> Text:
-    status = details.metrics
+def _local_title(job: Job, local: LocalRun, *, is_active: bool) -> Text:
+    status = local.aggregator
+    size = job.aggregation
     if status is None:
-        return title.render(None, 0)
-    if details.job.aggregation.mode != Mode.ASYNC and status.required:
-        title = title._replace(workers=status.required, backups=status.backups)
-    live = live_workers_if_known(status.live_workers, details.job.conditions)
-    text = title.render(live if details.is_active else None, title.workers + title.backups)
+        return _heading_with_sizes(job, local.phase, size, None, 0)
+    if size.mode != Mode.ASYNC and status.required:
+        size = structs.replace(size, workers=status.required, backup_workers=status.backups)
+    live = live_workers_if_known(status.live_workers, job.conditions) if is_active else None
+    text = _heading_with_sizes(job, local.phase, size, live, size.workers + size.backup_workers)
     return text.append(f"  aggregator attempt {status.epoch}", "dim") if status.epoch > 1 else text
+
+
+def _heading_with_sizes(job: Job, phase: str, size: Aggregation, live: int | None, desired: int) -> Text:
+    mode = "DDP" if job.ddp else size.mode
+    sizes = f"{size.workers} workers" if mode == Mode.ASYNC else f"N={size.workers} b={size.backup_workers}"
+    if size.local_steps and size.local_steps > 1:
+        sizes += f" localSteps={size.local_steps}"
+    shards = len(job.shards) if isinstance(size.shards, str) else size.shards
+    if shards and shards > 1:
+        sizes += f" shards={shards}"
+    text = heading(job.name, phase).append(f"  {mode}  {sizes}", "dim")
+    if live is not None:
+        text.append(f"  {live}/{desired} workers live", "red" if live < size.workers else "dim")
+    return text
 
 
 def _worker_rows(details: JobDetails, rows: int) -> list[WorkerRow]:

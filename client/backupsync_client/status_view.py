@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Generic, Literal, NamedTuple, Self, TypeVar
 
 import msgspec
@@ -188,55 +189,41 @@ def _failure_columns() -> tuple[_Column[Any], ...]:
 
 
 @dataclass(frozen=True)
-class WorkerTable:
-    """The status's table of workers, with at most `rows` rows and only the useful columns that fit."""
+class _Table(Generic[_Row]):
+    """A table with at most `limit` rows, and only the useful columns that fit."""
 
-    workers: Sequence[WorkerRow]
-    rows: int
-    width: int | None = None
-    """The width of the table; None for the terminal's."""
-    active: bool = True
-
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
-        """Yield the table and the number of omitted workers."""
-        width = self.width or options.max_width
-        yield from _table(_columns(width, active=self.active), self.workers, self.rows, width)
-
-
-@dataclass(frozen=True)
-class ShardTable:
-    """The table of a job's shards. If not all fit, slow and lost ones come first."""
-
-    shards: Sequence[ShardRow]
-    rows: int
-    width: int | None = None
-    active: bool = True
+    columns: Callable[[int], Sequence[_Column[_Row]]]
+    """Returns the columns to choose from, for a width."""
+    rows: Sequence[_Row]
+    limit: int
+    width: int | None
+    """None for the terminal's."""
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
-        """Yield the table and the number of omitted shards."""
-        shards = self.shards
         width = self.width or options.max_width
-        if len(shards) > self.rows:
-            shards = sorted(
-                shards, key=lambda row: not (row.slow or row.state == "Lost" or _is_taken_over(row))
-            )
-        yield from _table(_shard_columns(active=self.active), shards, self.rows, width)
+        columns = [column for column in self.columns(width) if any(map(column.shown_if, self.rows))]
+        free_width = width - sum(len(column.heading) + _GAP for column in columns if column.rare)
+        columns = [column for column in columns if not column.min_width or column.min_width <= free_width]
+        table = Table(box=None, padding=(0, _GAP, 0, 0), header_style="dim", show_edge=False)
+        for column in columns:
+            table.add_column(column.heading, justify=column.justify, no_wrap=not column.shrinks)
+        for row in self.rows[: self.limit]:
+            table.add_row(*(column.cell(row) for column in columns))
+        yield table
+        if len(self.rows) > self.limit:
+            yield Text(f"… and {len(self.rows) - self.limit} more", style="dim")
 
 
-def _table(
-    offered: Sequence[_Column[_Row]], rows: Sequence[_Row], limit: int, width: int
-) -> Iterator[RenderableType]:
-    columns = [column for column in offered if any(map(column.shown_if, rows))]
-    free_width = width - sum(len(column.heading) + _GAP for column in columns if column.rare)
-    columns = [column for column in columns if not column.min_width or column.min_width <= free_width]
-    table = Table(box=None, padding=(0, _GAP, 0, 0), header_style="dim", show_edge=False)
-    for column in columns:
-        table.add_column(column.heading, justify=column.justify, no_wrap=not column.shrinks)
-    for row in rows[:limit]:
-        table.add_row(*(column.cell(row) for column in columns))
-    yield table
+def worker_table(rows: list[WorkerRow], limit: int, width: int | None, *, active: bool) -> RenderableType:
+    """Render the table of a job's workers."""
+    return _Table(partial(_columns, active=active), rows, limit, width)
+
+
+def shard_table(rows: list[ShardRow], limit: int, width: int | None, *, active: bool) -> RenderableType:
+    """Render the table of a job's shards. If not all fit, slow and lost ones come first."""
     if len(rows) > limit:
-        yield Text(f"… and {len(rows) - limit} more", style="dim")
+        rows = sorted(rows, key=lambda row: not (row.slow or row.state == "Lost" or _is_taken_over(row)))
+    return _Table(lambda _width: _shard_columns(active=active), rows, limit, width)
 
 
 def _is_taken_over(row: ShardRow) -> bool:
@@ -329,30 +316,6 @@ def device_line(workers: Iterable[MemberStatus | Member]) -> list[Text]:
 def heading(name: str, phase: str) -> Text:
     """Render a job's name and phase."""
     return Text.assemble((name, "bold"), "  ", (phase, PHASE_STYLES.get(phase, "bold cyan")))
-
-
-class Title(NamedTuple):
-    """The first line of a job's status."""
-
-    name: str
-    phase: str
-    mode: str
-    workers: int
-    backups: int
-    local_steps: int
-    shards: int | None
-
-    def render(self, live: int | None, desired: int) -> Text:
-        """Render the line, with how many of `desired` workers are `live` unless that is None."""
-        sizes = f"{self.workers} workers" if self.mode == "Async" else f"N={self.workers} b={self.backups}"
-        if self.local_steps > 1:
-            sizes += f" localSteps={self.local_steps}"
-        if self.shards and self.shards > 1:
-            sizes += f" shards={self.shards}"
-        text = heading(self.name, self.phase).append(f"  {self.mode}  {sizes}", "dim")
-        if live is not None:
-            text.append(f"  {live}/{desired} workers live", "red" if live < self.workers else "dim")
-        return text
 
 
 def progress_bar(status: AggregatorStatus, *, is_rate_known: bool) -> RenderableType:
@@ -509,8 +472,6 @@ def _cells(condition: Condition) -> tuple[Text, Text, Text]:
     message = Text(condition.message, style="" if key in _BAD else "dim")
     if condition.reason == reasons.REDISTRIBUTED:
         message.style = "yellow"
-    if (
-        key == ("Accepted", "True") or condition.reason in _LASTING_REASONS
-    ):  # `explain` shows the full message
+    if key == ("Accepted", "True") or condition.reason in _LASTING_REASONS:  # `explain` has the full message
         message = Text(shorten(condition.message, _LASTING_MESSAGE_LENGTH), style="dim")
     return Text("=".join(key), style="bold red" if key in _BAD else "bold"), Text(condition.reason), message

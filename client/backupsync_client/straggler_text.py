@@ -2,13 +2,14 @@
 
 import math
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 from backupsync import reasons
 from backupsync.analysis.waiting.slow_workers import LASTING_SECONDS
 from backupsync.planner.lifecycle.state.descriptions import can_detect
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE
 from backupsync.planner.stragglers.detection import detection_latency, window_length, windows_needed
+from backupsync.protocol.status_fields import Member
 from backupsync.runtime.formatting import format_duration, format_ranks
 from backupsync.spec.stragglers import FULL_BATCH_SHARE, StragglerRule, StragglerSpec
 
@@ -37,15 +38,6 @@ STRAGGLER_EVENTS: Final = (
 """Reasons of the events that concern stragglers."""
 EVENTS_SHOWN: Final = 12
 """The maximum number of events about stragglers that `backupsync explain` shows."""
-
-
-class RankHealth(NamedTuple):
-    """What straggler detection concludes about one worker, such as Healthy or Slow, and why."""
-
-    rank: int
-    attempt: int
-    state: str
-    reason: str
 
 
 def describe_break_even(settings: StragglerSpec, total: int, price: float, *, paused: bool) -> Iterator[str]:
@@ -138,12 +130,12 @@ def _describe_samples(settings: StragglerSpec, iterations_per_second: float) -> 
         )
 
 
-def describe_health(ranks: Iterable[RankHealth]) -> Iterator[str]:
+def describe_health(workers: Iterable[Member]) -> Iterator[str]:
     """Describe the health of every rank, grouping ranks with the same result."""
-    by_result: dict[tuple[str, str], list[RankHealth]] = {}
-    for health in ranks:
-        reason = "" if health.state == "Healthy" else health.reason
-        by_result.setdefault((health.state, reason), []).append(health)
+    by_result: dict[tuple[str, str], list[Member]] = {}
+    for health in workers:
+        reason = "" if health.verdict == "Healthy" else health.reason
+        by_result.setdefault((health.verdict, reason), []).append(health)
     for (state, reason), group in by_result.items():
         who = f"worker {group[0].rank} (attempt {group[0].attempt})"
         if len(group) > 1:

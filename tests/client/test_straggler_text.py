@@ -4,9 +4,10 @@ import pytest
 from message_facts import mentions
 
 from backupsync.planner.stragglers.detection import detection_latency
+from backupsync.protocol.status_fields import Member
 from backupsync.runtime.formatting import format_duration
 from backupsync.spec.stragglers import StragglerSpec
-from backupsync_client.straggler_text import RankHealth, describe_detection, describe_health
+from backupsync_client.straggler_text import describe_detection, describe_health
 
 
 def describe(
@@ -72,11 +73,11 @@ def test_requiring_more_samples_than_a_window_holds_is_reported(iterations, seco
 
 def test_ranks_with_the_same_result_share_a_line():
     found = [
-        RankHealth(0, 1, "Healthy", "busy for 0.1 s"),
-        RankHealth(1, 1, "Straggler", "busy for 0.3 s"),
-        RankHealth(2, 1, "Healthy", "busy for 0.2 s"),
-        RankHealth(3, 1, "Healthy", "busy for 0.2 s"),
-        RankHealth(4, 2, "WarmingUp", "1 of 3"),
+        Member(rank=0, attempt=1, verdict="Healthy", reason="busy for 0.1 s"),
+        Member(rank=1, attempt=1, verdict="Straggler", reason="busy for 0.3 s"),
+        Member(rank=2, attempt=1, verdict="Healthy", reason="busy for 0.2 s"),
+        Member(rank=3, attempt=1, verdict="Healthy", reason="busy for 0.2 s"),
+        Member(rank=4, attempt=2, verdict="WarmingUp", reason="1 of 3"),
     ]
     assert list(describe_health(found)) == [
         "workers 0, 2-3: Healthy",
