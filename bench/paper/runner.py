@@ -22,7 +22,7 @@ from backupsync.report.model import lower_is_better
 from backupsync.runtime.library_versions import versions
 from backupsync.spec import BackupSyncJob, load_manifest
 from backupsync.trace import read_trace
-from backupsync_client.local.events import NullObserver
+from backupsync_client.local.events import Observer
 from backupsync_client.local.forkserver import start_forkserver
 from backupsync_client.local.job_setup import RunOptions, prepare, start
 from backupsync_client.local.state_directory import JobDirectory
@@ -200,7 +200,7 @@ def _train(setup: Setup, seed: int) -> Report:
     with tempfile.TemporaryDirectory(prefix="backupsync-paper-") as scratch:
         directory = JobDirectory(Path(scratch), job.metadata.name)
         with directory.lock.held(job.metadata.name):
-            status = start(prepare(job, setup.manifest, directory, options), NullObserver(), options).run()
+            status = start(prepare(job, setup.manifest, directory, options), Observer(), options).run()
         if not any(
             condition.reason in ("Completed", "StoppedEarly", "Diverged") for condition in status.conditions
         ):

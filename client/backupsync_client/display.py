@@ -2,11 +2,12 @@
 
 import sys
 import time
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
-from typing import IO, Final, Protocol
+from typing import IO, Final
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.spinner import Spinner
 from rich.text import Text
@@ -20,15 +21,18 @@ _INTERVAL_DIVISOR: Final = 10
 _RECENT_EVENTS: Final = 3
 
 
-class Display(Protocol):
+class Display(ABC):
     """Shows a job's status and events on stderr."""
 
+    @abstractmethod
     def update(self, phase: str, line: str, render: Callable[[int], RenderableType]) -> None:
         """Show `line`, or what `render` returns for the terminal's height. A new `phase` shows at once."""
 
+    @abstractmethod
     def add_event(self, line: str, *, warning: bool) -> None:
         """Show one of the job's events to the user; `warning` says whether it is a warning."""
 
+    @abstractmethod
     def close(self) -> None:
         """Stop showing the job's status, so that other output can follow."""
 
@@ -37,6 +41,7 @@ class PlainDisplay(Display):
     """Prints the status and the events as lines."""
 
     def __init__(self, stream: IO[str] | None = None, max_interval: float = 60.0) -> None:
+        super().__init__()
         self._stream = stream or sys.stderr
         self._min_interval = EVERY_SECONDS
         self._max_interval = max_interval
@@ -72,8 +77,9 @@ class PlainDisplay(Display):
 class LiveDisplay(Display):
     """Shows a job's status and recent events on a terminal, and redraws them in place."""
 
-    def __init__(self, console: Console | None = None) -> None:
-        self._console = console or LiteralConsole(stderr=True)
+    def __init__(self) -> None:
+        super().__init__()
+        self._console = LiteralConsole(stderr=True)
         self._events: deque[Text] = deque(maxlen=_RECENT_EVENTS)
         self._status: RenderableType = Spinner("dots", Text("starting …", style="dim"))
         self._start_drawing()

@@ -25,9 +25,8 @@ from backupsync.runtime.logs import printable
 from backupsync.spec import StragglerMode
 from backupsync.spec.retired import UPGRADE_STEP
 from backupsync_client.formatting import count
-from backupsync_client.job_details import JobDetails
+from backupsync_client.job_details import JobDetails, Loss, largest_loss
 from backupsync_client.job_types import Condition, Job, Remark
-from backupsync_client.largest_loss import Loss, largest_loss
 from backupsync_client.relevance import is_about_a_machine
 
 _LONGEST_CAUSE: Final = 234

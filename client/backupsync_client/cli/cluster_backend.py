@@ -30,7 +30,7 @@ from backupsync_client.cli.cluster_status import ENDED, event_line, follow_job, 
 from backupsync_client.cli.options import Output, backend_option
 from backupsync_client.cli.output import print_json_line, print_message, print_warning
 from backupsync_client.cluster import Client, ClusterError, Job, LogLine, NotFound
-from backupsync_client.cluster.outdated_model import better_model_note
+from backupsync_client.cluster.download import better_model_note
 
 _COLOURS: Final = ("cyan", "magenta", "blue", "yellow", "green", "red")
 

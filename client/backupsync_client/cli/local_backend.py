@@ -35,8 +35,12 @@ from backupsync_client.cli.backend import (
 )
 from backupsync_client.cli.options import Output
 from backupsync_client.cli.output import event_to_json, print_message, print_warning
-from backupsync_client.cluster.download import ModelRequest, fetch_stored
-from backupsync_client.cluster.outdated_model import better_model_note, outdated_model_warning
+from backupsync_client.cluster.download import (
+    ModelRequest,
+    better_model_note,
+    fetch_stored,
+    outdated_model_warning,
+)
 from backupsync_client.explain import detail_lines, explain
 from backupsync_client.job_details import JobDetails
 from backupsync_client.local import checkpoint_ownership

@@ -12,9 +12,9 @@ from backupsync.runtime.bounded_reading import read_bounded_text
 from backupsync.runtime.file_status import exists, is_dir
 from backupsync.spec import ProgramSpec
 from backupsync.spec.yaml_limits import MAX_BYTES
-from backupsync_client.cluster.passwords import PIP_VARIABLE, has_password, hide_passwords
-from backupsync_client.cluster.project_upload.project import Project
 from backupsync_client.cluster.project_upload.project_imports import is_local
+from backupsync_client.cluster.project_upload.project_scan import Project
+from backupsync_client.cluster.secret_values import PIP_VARIABLE, has_password, hide_passwords
 
 _SHORT_OPTIONS: Final = {
     "r": "requirement",

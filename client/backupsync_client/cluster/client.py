@@ -12,14 +12,13 @@ from backupsync_client.cluster.access.auth import Impersonation
 from backupsync_client.cluster.checkpoint_volume import deleted_job, list_runs
 from backupsync_client.cluster.connection import FIELD_MANAGER, MERGE_PATCH, Connection, Object
 from backupsync_client.cluster.deletion import delete_by_name
-from backupsync_client.cluster.download import ModelRequest, fetch_model, fetch_trace
+from backupsync_client.cluster.download import ModelRequest, fetch_model, fetch_trace, outdated_model_warning
 from backupsync_client.cluster.errors import Invalid
 from backupsync_client.cluster.events import list_events
 from backupsync_client.cluster.explain import list_leases, operator_warning, read_details
 from backupsync_client.cluster.files import read_files
 from backupsync_client.cluster.job_secret import secret_of
 from backupsync_client.cluster.logs import Selection, follow_logs, read_logs
-from backupsync_client.cluster.outdated_model import outdated_model_warning
 from backupsync_client.cluster.pods import Endpoint, endpoints_of, list_pods
 from backupsync_client.cluster.project_upload.upload import UploadProgress
 from backupsync_client.cluster.references import Reference, check_references, claim_warnings

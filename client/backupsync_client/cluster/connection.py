@@ -27,7 +27,6 @@ from backupsync_client.cluster.errors import (
     Forbidden,
     NotInstalled,
     Unreachable,
-    parse_status,
     to_error,
     unreachable,
 )
@@ -159,7 +158,7 @@ class Connection:
             response.close()
 
     def _error(self, status: int, body: bytes, what: str) -> ClusterError:
-        error = to_error(parse_status(status, body), what)
+        error = to_error(status, body, what)
         if status == 401 and self.host.startswith("http:"):
             return Forbidden(f"{error}; as with kubectl, credentials are sent only to an https:// server")
         return error

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from tenacity import Retrying, retry_if_exception, stop_after_attempt
 
+from backupsync.analysis.best_and_mean_metrics import Best
 from backupsync.checkpoints.extraction import extract_models
 from backupsync.checkpoints.layout import (
     ABANDONED,
@@ -26,10 +27,11 @@ from backupsync.checkpoints.layout import (
 )
 from backupsync.checkpoints.object_store import ObjectStore, StoreError
 from backupsync.checkpoints.resume_iteration import CheckpointListing, files_of
-from backupsync.checkpoints.safetensors_file import Damaged, model_run, read_header
+from backupsync.checkpoints.safetensors_file import Damaged, model_iteration, model_run, read_header
 from backupsync.errors import CheckpointError
 from backupsync.planner.kube.checkpoint_storage import aggregator_location, resume_uid, run_uid
 from backupsync.runtime.file_status import exists
+from backupsync.runtime.formatting import format_count, join_clauses
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec.pods import value_at
 from backupsync_client.cluster import paths
@@ -50,6 +52,9 @@ from backupsync_client.cluster.types import job_of
 NO_BEST: Final = (
     "contains no best model; a job saves one only if spec.checkpoint.best is set and at least one "
     "evaluation has run"
+)
+_NEWER_MODEL: Final = (
+    "download it again after the next checkpoint, or set a lower checkpoint.everySeconds to get one sooner"
 )
 # Runs in the pod and prints the name of a model or checkpoint and a tar archive of its files, or fails with
 # one line on stderr. The name is empty if all are unusable. It opens all files before sending any, because
@@ -355,3 +360,31 @@ def fetch_trace(connection: Connection, job: Object, out: Path) -> None:
     ):
         shutil.copyfileobj(output, file)
         output.finish()
+
+
+def outdated_model_warning(model: Path, job_iteration: int, *, is_running: bool) -> str:
+    """Return a warning if a downloaded model is untrained or older than its job's progress; else ""."""
+    iteration = model_iteration(model)
+    if iteration is None:
+        return ""
+    is_best = model.name == BEST  # it is chosen by its score, so a later iteration need not be better
+    is_behind = job_iteration > iteration and not is_best
+    if iteration and not is_behind:
+        return ""
+    origin = f"the model is from iteration {iteration:,}"
+    if iteration == 0:
+        origin = "the model is untrained: it has the initial weights of iteration 0"
+    if is_behind:
+        distance = format_count(job_iteration - iteration, "iteration")
+        if is_running:
+            origin += f", at least {distance} behind the running job"
+        else:
+            origin += f", {distance} before the job stopped"
+    return join_clauses(origin, _NEWER_MODEL if is_running and not is_best else "")
+
+
+def better_model_note(model: Path, best: Best | None) -> str:
+    """Return a note if `get-model --best` would download a better model than `model`; else ""."""
+    if best is None or model.name == BEST or model_iteration(model) == best.iteration:
+        return ""
+    return f"note: this is the job's last model; add --best for its best one ({best})"

@@ -1,8 +1,9 @@
 """Errors of the cluster client, and how API server responses map to them."""
 
 import json
+from contextlib import suppress
 from http.client import responses
-from typing import Any, NamedTuple
+from typing import Any
 
 from backupsync.errors import BackupSyncError
 
@@ -43,17 +44,6 @@ class Ended(ClusterError):  # noqa: N818 -- a state, not a fault
     """The awaited state can no longer be reached, because the job ended differently or was deleted."""
 
 
-class ApiStatus(NamedTuple):
-    """The Kubernetes `Status` of a failed request."""
-
-    status: int
-    reason: str
-    """The API server's reason, such as NotFound, AlreadyExists or Invalid."""
-    message: str
-    causes: tuple[tuple[str, str], ...]
-    """The individual problems in the response's `details.causes`, as (field, message) pairs."""
-
-
 _ERRORS: dict[int, type[ClusterError]] = {
     400: Invalid,
     401: Forbidden,
@@ -74,44 +64,40 @@ _REMEDIES = {
 }
 
 
-def parse_status(status: int, body: bytes) -> ApiStatus:
-    """Parse the Kubernetes `Status` in a response. Any other body becomes the message."""
-    try:
-        document: Any = json.loads(body)
-    except ValueError:
-        document = None
-    if not isinstance(document, dict):
-        text = body.decode("utf-8", "replace").strip()
-        if not text or text.startswith("<"):  # a load balancer's HTML error page
-            text = responses.get(status, f"HTTP {status}")
-        return ApiStatus(status, "", text, ())
-    details = document.get("details") or {}
-    causes = tuple(
-        (str(cause.get("field") or ""), str(cause.get("message") or ""))
-        for cause in details.get("causes") or ()
-    )
-    message = str(document.get("message") or f"HTTP {status}")
-    return ApiStatus(status, str(document.get("reason") or ""), message, causes)
-
-
-def to_error(failure: ApiStatus, what: str) -> ClusterError:
-    """Convert a failed request to an exception. `what` names the object or the request."""
-    kind = _ERRORS.get(failure.status, ClusterError)
+def to_error(status: int, body: bytes, what: str) -> ClusterError:
+    """Convert the response to a failed request to an exception. `what` names the object or the request."""
+    failure = _parse_status(status, body)
+    message = str(failure.get("message") or f"HTTP {status}")
     # Only a path that the API server does not serve at all gets a 404 without a reason or a name.
-    unserved = not failure.reason or "could not find the requested resource" in failure.message
-    if failure.status == 404 and unserved:
+    unserved = not failure.get("reason") or "could not find the requested resource" in message
+    if status == 404 and unserved:
         return NotInstalled(
             f"{what}: the BackupSyncJob CRD is not installed on this cluster; install the operator: helm "
             "install backupsync charts/backupsync"
         )
-    causes = [f"{field}: {message}" if field else message for field, message in failure.causes]
-    text = "".join(f"\n  {line}" for line in causes) if causes else f" {failure.message}"
-    if failure.status == 429 or failure.status >= 500:
-        return Unreachable(f"{what}: the API server returned {failure.status}:{text}; try again in a moment")
-    remedy = f"; {_REMEDIES[failure.status]}" if failure.status in _REMEDIES else ""
-    if failure.status == 403 and "cannot impersonate" in failure.message:
+    causes = list(map(_describe_cause, (failure.get("details") or {}).get("causes") or ()))
+    text = "".join(f"\n  {line}" for line in causes) if causes else f" {message}"
+    if status == 429 or status >= 500:
+        return Unreachable(f"{what}: the API server returned {status}:{text}; try again in a moment")
+    remedy = f"; {_REMEDIES[status]}" if status in _REMEDIES else ""
+    if status == 403 and "cannot impersonate" in message:
         remedy = "; ask for the `impersonate` permission, or remove --as or the kubeconfig user's `as`"
-    return kind(f"{what}:{text}{remedy}")
+    return _ERRORS.get(status, ClusterError)(f"{what}:{text}{remedy}")
+
+
+def _parse_status(status: int, body: bytes) -> dict[str, Any]:
+    """Parse the Kubernetes `Status` in a response. Any other body becomes the message."""
+    with suppress(ValueError):
+        if isinstance(document := json.loads(body), dict):
+            return document
+    text = body.decode("utf-8", "replace").strip()
+    is_error_page = text.startswith("<")  # of a load balancer
+    return {"message": responses.get(status) if is_error_page or not text else text}
+
+
+def _describe_cause(cause: dict[str, Any]) -> str:
+    message = str(cause.get("message") or "")
+    return f"{cause['field']}: {message}" if cause.get("field") else message
 
 
 def unreachable(where: str, cause: object) -> Unreachable:

@@ -4,21 +4,51 @@ import base64
 import itertools
 import json
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
 from backupsync.planner.kube import names
 from backupsync.spec.pods import value_at
 from backupsync_client.cluster.connection import Object
-from backupsync_client.cluster.passwords import PIP_VARIABLE, hide_passwords, replace_passwords
 from backupsync_client.cluster.project_upload.program_configmap import ensure_field, worker_container
 
+PIP_VARIABLE: Final = re.compile(r"\$\{([A-Z0-9_]+)\}")
+"""A reference to an environment variable in a pip requirement."""
+_LOGIN: Final = re.compile(r'(https?://|://(?=[^\s/?#"]*:[^\s/?#"]*@))([^\s/?#"]+)(?=@)')
+"""Over HTTP, a user name alone is usually a token. Elsewhere, as in `ssh://git@host`, it is not secret."""
+_SIGNATURE: Final = re.compile(r'(?i)([?&][\w.-]*(?:token|sig|signature|key|password|secret)=)([^\s&#"]+)')
 _LAST_APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _POD_VARIABLE: Final = re.compile(rf"(?<!\$)\$\(\w+\)|{PIP_VARIABLE.pattern}")
 """A reference in the value of a container's variable, which the kubelet or the installer expands."""
 _CERTAIN_PASSWORD: Final = re.compile(r'://[^\s/?#":]*:[^\s/?#"${@][^\s/?#"]*@')
 """A login for which a job is refused. Its password is no placeholder, such as `$TOKEN` or `{token}`."""
+
+
+def replace_passwords(
+    text: str, replace: Callable[[str], str], variable: re.Pattern[str] = PIP_VARIABLE
+) -> str:
+    """Return `text` with `replace` applied to each address's login, and to tokens in its query.
+
+    Whatever precedes a reference to a `variable`, as in `ci:${TOKEN}`, is a user name and stays.
+    """
+
+    def replace_literal(match: re.Match[str]) -> str:
+        start = max((reference.end() for reference in variable.finditer(match[2])), default=0)
+        literal = match[2][start:]
+        return match[1] + match[2][:start] + replace(literal) if literal.strip(":") else match[0]
+
+    return _SIGNATURE.sub(replace_literal, _LOGIN.sub(replace_literal, text))
+
+
+def has_password(text: str) -> bool:
+    """Whether an address in `text` has a password or token that is written out."""
+    return replace_passwords(text, lambda _: "") != text
+
+
+def hide_passwords(text: str) -> str:
+    """Return `text` as a message may show it."""
+    return replace_passwords(text, lambda _: "****")
 
 
 def move_secret_values(job: Object, variables: Collection[str]) -> tuple[Object, dict[str, str]]:

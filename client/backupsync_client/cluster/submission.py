@@ -1,6 +1,6 @@
 """Submits a job: validates the manifest, packs the program, and creates the objects on the cluster."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -36,18 +36,14 @@ from backupsync_client.cluster.connection import (
 from backupsync_client.cluster.deletion import request_deletion
 from backupsync_client.cluster.errors import ClusterError, Conflict, Invalid, NotFound, Unreachable
 from backupsync_client.cluster.project_upload import program_configmap
-from backupsync_client.cluster.project_upload.project import Project
 from backupsync_client.cluster.project_upload.project_archive import PackedProject, pack_project
+from backupsync_client.cluster.project_upload.project_scan import Project
 from backupsync_client.cluster.project_upload.project_selection import (
     Selection,
     brings_its_program,
     select_project,
 )
-from backupsync_client.cluster.project_upload.upload import (
-    UploadProgress,
-    check_permissions,
-    upload,
-)
+from backupsync_client.cluster.project_upload.upload import UploadProgress, check_permissions, upload
 from backupsync_client.cluster.secret_values import move_secret_values
 from backupsync_client.cluster.types import job_of
 from backupsync_client.job_types import Job
@@ -63,7 +59,7 @@ class Submission(Struct, frozen=True, kw_only=True):
 
     job: dict[str, Any]
     """The user's manifest with its overrides and namespace, and a reference to any uploaded code."""
-    program: dict[str, Any] | None
+    program: dict[str, Any] | None = None
     """The ConfigMap with the job's code, or None if no code is uploaded in a ConfigMap."""
     others: tuple[dict[str, Any], ...]
     """The other Kubernetes objects in the manifest file, which are applied before the job."""
@@ -126,32 +122,32 @@ def read_submission(
     place = checkpoint_location(expected, "UID")
     if not place.durable:
         warnings.append(place.message)
-    note = "; ".join(warnings)
+    without_code = Submission(
+        job=document,
+        others=others,
+        program_source=_where_expected(checked, pack),
+        note="; ".join(warnings),
+        secret_data=secret_data,
+    )
     selection = Selection(program=packed, work_tree=False)
     if project is None and (pack or packed):
         project = select_project(manifest, checked, selection)
     if project is None:
-        source = _where_expected(checked, pack)
-        return Submission(
-            job=document,
-            program=None,
-            others=others,
-            program_source=source,
-            note=note,
-            secret_data=secret_data,
-        )
+        return without_code
     result = pack_project(document, project)
-    if result.config_map is not None:
-        _check_name_clash(manifest, result.config_map, others)
-    return Submission(
+    name = names.program_name(checked.metadata.name)
+    if result.config_map is not None and _contains(others, "ConfigMap", name):
+        raise BackupSyncError(
+            f"{manifest}: contains a ConfigMap {name}, but `submit` needs that name to upload the program; "
+            f"set spec.program.configMap to {name}, or pass --no-program"
+        )
+    return structs.replace(
+        without_code,
         job=result.job,
         program=result.config_map,
         archive=result.archive,
-        others=others,
         program_source=_describe(project, result),
-        note=note,
         remarks=project.omissions,
-        secret_data=secret_data,
     )
 
 
@@ -164,14 +160,8 @@ def _describe(project: Project, packed: PackedProject) -> str:
     return f"{shown} ({project.size:,} bytes) {place}"
 
 
-def _check_name_clash(manifest: Path, config_map: dict[str, Any], others: tuple[dict[str, Any], ...]) -> None:
-    name = config_map["metadata"]["name"]
-    same = [o for o in others if o["kind"] == "ConfigMap" and (o.get("metadata") or {}).get("name") == name]
-    if same:
-        raise BackupSyncError(
-            f"{manifest}: contains a ConfigMap {name}, but `submit` needs that name to upload the program; "
-            f"set spec.program.configMap to {name}, or pass --no-program"
-        )
+def _contains(objects: Sequence[Object], kind: str, name: str) -> bool:
+    return any(other["kind"] == kind and value_at(other, "metadata", "name") == name for other in objects)
 
 
 def _where_expected(job: BackupSyncJob, pack: bool) -> str:
@@ -192,10 +182,7 @@ def _where_expected(job: BackupSyncJob, pack: bool) -> str:
 def with_stored_values(connection: Connection, submission: Submission) -> Submission:
     """Return the submission with the values that it takes over from an earlier job's Secret."""
     name = names.variables_name(submission.name)
-    if any(
-        (other["kind"], value_at(other, "metadata", "name")) == ("Secret", name)
-        for other in submission.others
-    ):
+    if _contains(submission.others, "Secret", name):
         return submission  # the manifest's file has its own
     data = job_secret.complete_data(connection, submission.job, submission.secret_data)
     return structs.replace(submission, secret_data=data)

@@ -4,18 +4,16 @@ No planner runs, so nothing can be restarted. All state is in a temporary direct
 """
 
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -27,7 +25,8 @@ from backupsync.runtime import termination_message
 from backupsync.runtime.exit_codes import killed_by
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.runtime.malloc_tuning import prepare_for_torch
-from backupsync.spec import BackupSyncJob, ManifestError
+from backupsync.spec import BackupSyncJob, JobSpec, ManifestError, Transport
+from backupsync.spec.training import Scaling
 from backupsync_client.display import EVERY_SECONDS
 from backupsync_client.local.aggregator_client import (
     POLL_SECONDS,
@@ -39,7 +38,6 @@ from backupsync_client.local.child_process import die_with_parent
 from backupsync_client.local.files import tail
 from backupsync_client.local.launch_config import LaunchBuilder, worker_threads
 from backupsync_client.local.processes import LOG_TAIL_LINES, error_output
-from backupsync_client.local.sockets import directory_for_sockets, remove_on_close
 from backupsync_client.local.state_directory import JobDirectory, RunSettings
 from backupsync_client.local.validation import torch_problems
 
@@ -48,20 +46,49 @@ _AGGREGATOR: Final = ReplicaId("aggregator", 0, 1)
 _DESIRED: Final = Desired(
     term=0, generation=1, members=(DesiredMember(_WORKER.rank, _WORKER.attempt),), workers=1, backup_workers=0
 )
+_NEVER_SECONDS: Final = 1e9
+"""A timeout that never expires: about 30 years, because JSON has no infinity."""
+_WIRE_TIMEOUT_SECONDS: Final = 600.0
+"""The most that a manifest allows. It limits only the wait for the aggregator, which no debugger pauses."""
 
 
-@contextmanager
-def temporary_state(name: str) -> Iterator[JobDirectory]:
-    """Yield a temporary state directory, which is removed even if an IDE kills this process."""
-    root = Path(tempfile.mkdtemp(prefix="backupsync-", dir=directory_for_sockets()))
-    guard = remove_on_close(root)
-    try:
-        directory = JobDirectory(root, name)
-        directory.create()
-        yield directory
-    finally:
-        shutil.rmtree(root, ignore_errors=True)
-        os.close(guard)
+def debug_job(job: BackupSyncJob) -> BackupSyncJob:
+    """Return the job with one worker process, no deadlines and no checkpoints. Refuses a DDP job."""
+    if job.spec.is_ddp:
+        raise BackupSyncError(
+            f"--debug: needs a Program, but job {job.metadata.name} runs a script in DDP mode; omit the "
+            "option, or debug the script by starting it yourself, with `torchrun --nproc-per-node 1`"
+        )
+    document = job.model_dump(mode="json", by_alias=True)
+    spec = document["spec"]
+    _use_one_process(spec, job.spec)
+    _remove_deadlines(spec)
+    spec["checkpoint"] = {name: spec["checkpoint"].get(name) for name in ("from", "best")}
+    if job.spec.aggregation.wire.transport is Transport.TCP:  # the job itself may be using its port
+        spec["aggregation"]["wire"] |= {"transport": Transport.IPC, "port": 0}
+    return BackupSyncJob.model_validate(document)
+
+
+def _use_one_process(spec: dict[str, Any], original: JobSpec) -> None:
+    spec |= {"worker": {}, "shard": None, "stragglers": {}}
+    spec["aggregation"] |= {"workers": 1, "backupWorkers": 0}
+    spec["aggregation"]["overlapForward"] = False  # a debugger would show the previous parameters
+    for name in ("shards", "mirrorShards", "adaptiveWait", "choose"):
+        spec["aggregation"].pop(name, None)
+    training = spec["training"]
+    training["minBatchSize"] = None
+    training["loader"]["workers"] = 0
+    training["accumulate"] *= original.worker.process_count  # a micro-batch must still fit on one GPU
+    # The schedule keeps its place in the job, and a learning rate that scales is scaled down.
+    steps_per_iteration = original.training.iterations and original.training.scaling is Scaling.NONE
+    training["referenceWorkers"] = None if steps_per_iteration else original.reference_workers
+
+
+def _remove_deadlines(spec: dict[str, Any]) -> None:
+    spec["runPolicy"] = {}
+    spec["training"]["evaluation"]["deadlineSeconds"] = None
+    spec["aggregation"]["belowQuorum"] = {"deadlineSeconds": _NEVER_SECONDS}
+    spec["aggregation"]["wire"] |= {"timeoutSeconds": _WIRE_TIMEOUT_SECONDS, "stallSeconds": _NEVER_SECONDS}
 
 
 def train(

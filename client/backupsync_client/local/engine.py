@@ -4,6 +4,7 @@ The job's lock allows one engine per job, and no process outlives its engine.
 """
 
 import time
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from multiprocessing.connection import wait
 
@@ -102,7 +103,7 @@ class Engine:
         self._samples: SampleReader | None = None
         self._wake = Waker()
         self._signals = StopSignals(self._wake.wake)
-        self._token = control_token(_key(directory))
+        self._token = control_token(bytes.fromhex(directory.key_file.read_text(encoding="ascii").strip()))
 
     def request_stop(self) -> None:
         """Ask the job to write a checkpoint and stop, like the first Ctrl-C."""
@@ -114,16 +115,11 @@ class Engine:
         return self._job
 
     @property
-    def _planned_job(self) -> BackupSyncJob:
-        """The current manifest; with `--virtual`, resized to the processes that really compute."""
-        return with_process_count(self._job, self._settings.virtual_processes)
-
-    @property
     def interrupted(self) -> bool:
         """Whether the local job has been asked to stop, as with Ctrl-C."""
         return self._signals.requested
 
-    def run(self) -> JobStatus:
+    def run(self, after_reconcile: Callable[[], None] = lambda: None) -> JobStatus:
         """Run the job and return its final status. Raises SecondInterrupt on a second Ctrl-C."""
         with (
             self._signals,
@@ -137,7 +133,7 @@ class Engine:
             self._launches = LaunchBuilder(self._directory, settings, runtime, self._log_format)
             self._processes = ProcessTable(self._prepare, shows_output=self._shows_output)
             try:
-                self._loop()
+                self._loop(after_reconcile)
             except SecondInterrupt:
                 self._emit(
                     event("Warning", reasons.KILLED, "all processes were killed after a second Ctrl-C")
@@ -150,13 +146,15 @@ class Engine:
                 self._shut_down()
         return self._status
 
-    def _loop(self) -> None:
+    def _loop(self, after_reconcile: Callable[[], None]) -> None:
         while True:
             result = self._reconcile()
             for action in result.actions:
                 self._execute(action)
+            after_reconcile()
             self._show()
-            if self._finished():
+            has_ended = self._status.phase in FINISHED or self._signals.requested
+            if has_ended and not self._processes.running:
                 return
             self._wait(result.requeue_after)
 
@@ -188,7 +186,8 @@ class Engine:
             stop_requested=stop_requested,
             samples=self._samples.latest if self._samples is not None else None,
         )
-        result = plan(self._planned_job, observed, self._status, time.time())
+        job = with_process_count(self._job, self._settings.virtual_processes)
+        result = plan(job, observed, self._status, time.time())
         if not self._try_save(result):
             return structs.replace(result, actions=(), requeue_after=RECONCILE_SECONDS)
         self._processes.keep(self._is_planned)
@@ -358,10 +357,6 @@ class Engine:
             self._job, replica, desired, begun=self._status.begun, resumes=self._status.resumes
         )
 
-    def _finished(self) -> bool:
-        ended = self._status.phase in FINISHED or self._signals.requested
-        return ended and not self._processes.running
-
     def _wait(self, requeue_after: float | None) -> None:
         times = [RECONCILE_SECONDS, requeue_after, self._processes.next_deadline()]
         timeout = min(max(0.0, t) for t in times if t is not None)
@@ -409,10 +404,6 @@ class Engine:
             self._directory.write_status(self._status)
         self._output.remove_file()
         self._wake.close()
-
-
-def _key(directory: JobDirectory) -> bytes:
-    return bytes.fromhex(directory.key_file.read_text(encoding="ascii").strip())
 
 
 def _exit_event(replica: Replica, status: JobStatus, *, is_ddp: bool) -> Event:

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import Literal
 
 import msgspec
 from msgspec import Struct
@@ -80,8 +80,8 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """What the program has printed since the previous snapshot."""
 
 
-class Observer(Protocol):
-    """Displays the progress of a run."""
+class Observer:
+    """Displays the progress of a run. This base class displays nothing."""
 
     def show(self, snapshot: Snapshot) -> None:
         """Show the job's latest state."""
@@ -91,16 +91,3 @@ class Observer(Protocol):
 
     def close(self) -> None:
         """End the display of the run's progress, and release the terminal."""
-
-
-class NullObserver:
-    """Takes the place of the progress display in a run that should print no progress."""
-
-    def show(self, snapshot: Snapshot) -> None:
-        """Ignore the job's latest state."""
-
-    def show_event(self, event: Event) -> None:
-        """Ignore the job's event."""
-
-    def close(self) -> None:
-        """Do nothing, as there is no display to close."""

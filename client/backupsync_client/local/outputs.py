@@ -13,7 +13,6 @@ from backupsync.report import Report, from_trace
 from backupsync.runtime.file_status import exists, is_file
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import read_trace
-from backupsync_client.local.events import Observer, Snapshot
 from backupsync_client.local.progress.summary import RunSummary
 from backupsync_client.local.state_directory import FINISHED, JobDirectory, local_options
 
@@ -29,20 +28,11 @@ class Outputs:
         self._directory = directory
         self._trace = trace
         self._report = report
+        self._report_path = report or directory.report_file
         self.report: Report | None = None
         """The run's report, which `finish` builds from the trace. None before that, or without a trace."""
         self.problem = ""
         """Why `finish` could not write the report or the trace; empty if nothing failed."""
-
-    @property
-    def trace_path(self) -> Path:
-        """The trace's path to show the user: the one given with `--trace`, or else the job's own file."""
-        return self._trace or self._directory.trace_file
-
-    @property
-    def report_path(self) -> Path:
-        """The report's path to show the user: the one given with `--report`, or else the job's own file."""
-        return self._report or self._directory.report_file
 
     def check(self) -> None:
         """Raise BackupSyncError before the run if the `--trace` or `--report` file could not be written."""
@@ -104,8 +94,8 @@ class Outputs:
             status=status,
             report=self.report,
             checkpoints=self._directory.read_settings().checkpoint_directory,
-            trace=str(self.trace_path),
-            report_path=self.report_path,
+            trace=str(self._trace or self._directory.trace_file),
+            report_path=self._report_path,
             logs=str(self._directory.logs),
             go_on=go_on,
             place=local_options(self._directory.root),
@@ -113,7 +103,7 @@ class Outputs:
 
     def _write_report(self, source: Path) -> None:
         self.report = self._with_final_status(from_trace(read_trace(source)))
-        for path in {self._directory.report_file, self.report_path}:
+        for path in {self._directory.report_file, self._report_path}:
             self.report.write(path)
 
     def _copy_trace(self, source: Path) -> None:
@@ -135,21 +125,6 @@ class Outputs:
             reason=final_condition.reason,
             message=final_condition.message,
         )
-
-
-class TraceLinker:
-    """Wraps a progress display, and renews the hard link from `--trace` to the job's trace at each update."""
-
-    def __init__(self, outputs: Outputs, observer: Observer) -> None:
-        self._outputs = outputs
-        self._observer = observer
-        self.show_event = observer.show_event
-        self.close = observer.close
-
-    def show(self, snapshot: Snapshot) -> None:
-        """Renew the `--trace` file's hard link if necessary, and pass the snapshot to the wrapped display."""
-        self._outputs.link_trace()
-        self._observer.show(snapshot)
 
 
 def _is_ours(path: Path) -> bool:

@@ -29,7 +29,7 @@ from backupsync.spec.short_forms import with_shards
 from backupsync.trace import Ended, Gradient, Header, Membership, Resumed, Summary, read_trace
 from backupsync.trace.migration import changed_computation
 from backupsync_client.console import LiteralConsole
-from backupsync_client.local.events import NullObserver
+from backupsync_client.local.events import Observer
 from backupsync_client.local.job_setup import RunOptions, prepare, start
 from backupsync_client.local.state_directory import JobDirectory
 from backupsync_client.local.validation import differences
@@ -212,7 +212,7 @@ def _recompute(
             )
             if exists(initial := origin.checkpoint.with_name(INITIAL)):
                 shutil.copy(initial, directory.checkpoints)
-        status = start(prepared, NullObserver(), options).run()
+        status = start(prepared, Observer(), options).run()
     written = directory.trace_file
     replayed = History.read(read_trace(written)) if exists(written) else None
     return status, replayed

@@ -51,18 +51,27 @@ def remove_on_close(path: Path | str) -> int:
 
 
 @contextmanager
-def runtime_directory(note: Path) -> Iterator[Path]:
-    """Yield a temporary directory for sockets, and record it in `note`, from which a leftover is removed."""
-    if exists(note):
-        shutil.rmtree(note.read_text(encoding="utf-8"), ignore_errors=True)
-    path = Path(tempfile.mkdtemp(prefix="backupsync-", dir=directory_for_sockets()))  # mode 0700
+def temporary_directory() -> Iterator[Path]:
+    """Yield a private directory that suits sockets, and is removed even if this process is killed."""
+    path = Path(tempfile.mkdtemp(prefix="backupsync-", dir=directory_for_sockets()))
     guard = remove_on_close(path)
     try:
-        note.write_text(str(path), encoding="utf-8")
         yield path
     finally:
         shutil.rmtree(path, ignore_errors=True)
         os.close(guard)
+
+
+@contextmanager
+def runtime_directory(note: Path) -> Iterator[Path]:
+    """Yield a `temporary_directory`, and record it in `note`, from which a leftover is removed."""
+    if exists(note):
+        shutil.rmtree(note.read_text(encoding="utf-8"), ignore_errors=True)
+    try:
+        with temporary_directory() as path:
+            note.write_text(str(path), encoding="utf-8")
+            yield path
+    finally:
         note.unlink(missing_ok=True)
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from backupsync.errors import BackupSyncError
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Iteration, Line, read_trace
-from backupsync_client.local.events import NullObserver, Snapshot
+from backupsync_client.local.events import Observer, Snapshot
 from backupsync_client.local.job_setup import RunOptions, prepare, start
 from backupsync_client.local.signals import SecondInterrupt
 from backupsync_client.local.state_directory import JobDirectory, state_root
@@ -31,7 +31,7 @@ def run_trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOpt
     directory = JobDirectory(scratch, job.metadata.name)
 
     # The job is stopped instead of shortened, so that its learning rate schedule stays the same.
-    class Stopping(NullObserver):
+    class Stopping(Observer):
         def show(self, snapshot: Snapshot) -> None:
             has_enough = snapshot.aggregator and snapshot.aggregator.iteration >= TRIAL_UPDATES
             if has_enough and not engine.interrupted:

@@ -26,7 +26,7 @@ from backupsync.spec import BackupSyncJob, load_manifest
 from backupsync.spec.job import API_VERSION, KIND
 from backupsync.spec.manifest import parse_manifest_file
 from backupsync.spec.overrides import Override, Overrides
-from backupsync_client.local.events import Event, NullObserver, Observer, Snapshot
+from backupsync_client.local.events import Event, Observer, Snapshot
 from backupsync_client.local.job_setup import RunOptions
 from backupsync_client.local.progress.summary import RunSummary
 from backupsync_client.local.state_directory import state_root
@@ -113,7 +113,7 @@ def run(
         if program is not None:
             serialization.write_program(program, Path(folder))
         serialization.record_attributes(program, Path(folder) / _ASSIGNED)
-        with closing(NullObserver() if quiet else default_progress(checked.spec)) as observer:
+        with closing(Observer() if quiet else default_progress(checked.spec)) as observer:
             return _report_of(_serve(request, folder, observer))
 
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from backupsync import reasons
 from backupsync.errors import BackupSyncError
 from backupsync.spec import BackupSyncJob
-from backupsync_client.local.events import NullObserver, event
+from backupsync_client.local.events import Observer, event
 from backupsync_client.local.job_setup import PreparedJob, RunOptions, admitted, start
 from backupsync_client.local.outputs import Outputs
 from backupsync_client.local.progress.summary import RunSummary
@@ -40,7 +40,7 @@ def serve(pipe: Connection) -> None:
 
 
 def _run(prepared: PreparedJob, options: RunOptions, pipe: Connection) -> RunSummary:
-    class Forwarder(NullObserver):
+    class Forwarder(Observer):
         def show(self, message: object) -> None:
             try:
                 pipe.send(message)

@@ -8,7 +8,7 @@ from typing import Any, Final
 from backupsync.spec import JobSpec
 from backupsync_client.console import LiteralConsole
 from backupsync_client.local.events import Event, Observer, Snapshot
-from backupsync_client.local.progress.output_printer import OutputPrinter
+from backupsync_client.local.program_output import OutputPrinter
 from backupsync_client.local.progress.reporters import LiveProgress, PlainProgress
 from backupsync_client.local.progress.status import render
 
@@ -24,7 +24,7 @@ def default_progress(spec: JobSpec | None = None) -> Observer:
     return LiveProgress() if redraws else PlainProgress()
 
 
-class NotebookProgress:
+class NotebookProgress(Observer):
     """Shows a job's progress in a Jupyter notebook, below the cell that runs it."""
 
     def __init__(self) -> None:

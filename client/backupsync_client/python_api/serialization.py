@@ -23,7 +23,6 @@ from backupsync.runtime.inherited_attributes import (
     describe,
     is_installed,
     is_plain,
-    take_over,
 )
 
 _MODULE: Final = "backupsync_called"
@@ -33,7 +32,6 @@ from backupsync.runtime.inherited_attributes import ASSIGNMENTS
 with ASSIGNMENTS.deferred():
     {name} = pickle.loads(pathlib.Path(__file__).with_suffix(".pickle").read_bytes())
 """
-__all__ = ["AttributeRecord", "record_attributes", "take_over"]
 _NON_USER_PACKAGES: Final = {
     *sys.stdlib_module_names,
     *("__main__", "__mp_main__", "backupsync", "backupsync_aggregator", "backupsync_client"),

@@ -27,8 +27,8 @@ from backupsync.upload import archive
 from backupsync.upload.working_copy import copy_project
 from backupsync_aggregator.control_server import MAX_DOWNLOADS, ControlServer, Mailbox, ServedProject
 from backupsync_client.cluster.files import FILES_SCRIPT, receive
-from backupsync_client.cluster.project_upload.project import Project, ProjectFile
 from backupsync_client.cluster.project_upload.project_archive import build_archive
+from backupsync_client.cluster.project_upload.project_scan import Project, ProjectFile
 
 KEY = bytes(32)
 ODD_NAMES = ('it\'s $(a) "b"', "line\nbreak", "..data", "ü/" + "x" * 255, os.fsdecode(b"\xff"))

@@ -15,7 +15,7 @@ from documents import manifest_text
 from message_facts import mentions
 
 from backupsync_client.cluster.project_upload import project_scan
-from backupsync_client.cluster.project_upload.project import MAX_PROJECT_BYTES
+from backupsync_client.cluster.project_upload.project_scan import MAX_PROJECT_BYTES
 
 from .command_line import call
 

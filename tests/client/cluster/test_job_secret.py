@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from backupsync.spec.defaults import defaults_of
 from backupsync_client.cli.app import app
 from backupsync_client.cluster.checkpoint_volume import submitted_job
-from backupsync_client.cluster.passwords import hide_passwords
+from backupsync_client.cluster.secret_values import hide_passwords
 
 from .cluster_objects import JOBS
 

@@ -10,7 +10,7 @@ from backupsync.checkpoints.layout import BEST, BEST_KEY, ITERATION_KEY, MODEL
 from backupsync.checkpoints.shard_files import safetensors_header
 from backupsync_client.cli.app import app
 from backupsync_client.cluster import download
-from backupsync_client.cluster.outdated_model import outdated_model_warning
+from backupsync_client.cluster.download import outdated_model_warning
 
 from .cluster_objects import JOB, job_object
 

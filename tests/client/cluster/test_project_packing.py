@@ -6,12 +6,12 @@ import random
 
 import pytest
 
-from backupsync_client.cluster.project_upload.project import Project, ProjectFile
 from backupsync_client.cluster.project_upload.project_archive import (
     fits_client_side_apply,
     fits_manifest,
     pack_project,
 )
+from backupsync_client.cluster.project_upload.project_scan import Project, ProjectFile
 from backupsync_client.cluster.project_upload.upload import UploadFailed
 from backupsync_client.cluster.submission import Submission
 

@@ -20,7 +20,7 @@ from backupsync.runtime.exit_codes import NO_DEBUGGER
 from backupsync_aggregator.tensors.learning_rate import pace_by
 from backupsync_client.cli.app import app
 from backupsync_client.cli.validation import read_job
-from backupsync_client.local.debug_manifest import debug_job
+from backupsync_client.local.debug_run import debug_job
 from backupsync_client.local.events import read_events
 from backupsync_client.local.processes import error_output
 

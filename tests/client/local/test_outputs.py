@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 
 from backupsync.errors import BackupSyncError
-from backupsync_client.local.events import NullObserver
-from backupsync_client.local.outputs import Outputs, TraceLinker
+from backupsync_client.local.outputs import Outputs
 from backupsync_client.local.state_directory import JobDirectory
 
 DATA = Path(__file__).parents[2] / "versions" / "data"
@@ -78,7 +77,7 @@ def test_the_users_trace_is_relinked_after_compaction(home, tmp_path):
     outputs.link_trace()
     shorter.write_text("what is left\n")
     shorter.replace(home.trace_file)
-    TraceLinker(outputs, NullObserver()).show(None)
+    outputs.link_trace()
     assert mine.read_text() == "what is left\n"
 
 

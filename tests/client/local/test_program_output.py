@@ -7,8 +7,8 @@ import pytest
 
 import backupsync
 from backupsync.runtime.output_records import OutputRecord
+from backupsync_client.local import program_output
 from backupsync_client.local.program_output import MAX_CHARACTERS, OutputReader
-from backupsync_client.local.progress import output_printer
 
 
 def encoded(*records):
@@ -70,11 +70,11 @@ def test_too_much_output_is_left_out_but_no_warning(tmp_path):
 
 
 def test_a_progress_bar_keeps_its_line_until_it_stands_still_or_a_warning_comes(capsys, monkeypatch):
-    printer = output_printer.OutputPrinter()
+    printer = program_output.OutputPrinter()
     printer.write([OutputRecord("stderr", "\r10%")])
-    monkeypatch.setattr(output_printer, "QUIET_SECONDS", float("inf"))
+    monkeypatch.setattr(program_output, "QUIET_SECONDS", float("inf"))
     assert printer.is_drawing
-    monkeypatch.setattr(output_printer, "QUIET_SECONDS", 0)
+    monkeypatch.setattr(program_output, "QUIET_SECONDS", 0)
     assert not printer.is_drawing
     printer.write([OutputRecord("warning", "careful\n")])
     assert capsys.readouterr().err == "\r10%\ncareful\n"

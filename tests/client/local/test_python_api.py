@@ -15,11 +15,10 @@ from message_facts import mentions
 
 import backupsync
 from backupsync.errors import BackupSyncError
-from backupsync.runtime.inherited_attributes import VARIABLE, AttributeImportHook
+from backupsync.runtime.inherited_attributes import VARIABLE, AttributeImportHook, AttributeRecord, take_over
 from backupsync.spec.overrides import Override, Overrides
-from backupsync_client.local.events import NullObserver
+from backupsync_client.local.events import Observer
 from backupsync_client.python_api import api, serialization
-from backupsync_client.python_api.serialization import AttributeRecord, take_over
 
 
 @pytest.mark.integration
@@ -51,7 +50,7 @@ def test_a_program_error_is_raised_in_the_caller(job):
 
 
 def test_an_interrupt_leaves_a_checkpoint_that_the_next_call_resumes_from(job, monkeypatch, capsys):
-    class Impatient(NullObserver):
+    class Impatient(Observer):
         def show(self, snapshot):
             if snapshot.aggregator and snapshot.aggregator.iteration:
                 raise KeyboardInterrupt

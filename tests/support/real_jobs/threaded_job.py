@@ -25,7 +25,7 @@ from backupsync.trace import Gradient, Iteration, Line, Membership
 from backupsync_client.local.aggregator_client import AggregatorClient, UnreachableError, read_port
 from backupsync_client.local.child_process import run_role
 from backupsync_client.local.engine import Engine
-from backupsync_client.local.events import NullObserver, read_events
+from backupsync_client.local.events import Observer, read_events
 from backupsync_client.local.forkserver import start_forkserver, start_process
 from backupsync_client.local.job_setup import RunOptions, check_can_start, prepare, start
 from backupsync_client.local.launch_config import LaunchBuilder
@@ -64,7 +64,7 @@ class ThreadedEngine:
                 manifest = load_manifest(job.manifest)
                 check_can_start(manifest, home, self._options)
                 prepared = prepare(manifest, job.manifest, home, self._options)
-                self._engine = start(prepared, NullObserver(), self._options)
+                self._engine = start(prepared, Observer(), self._options)
                 phase = self._engine.run().phase
                 Outputs(home, None, None).finish()
             code = {"Succeeded": 0, "Failed": 1}.get(phase, 130)

@@ -30,7 +30,7 @@ from backupsync_client.cli.validation import check_job, raise_problems, read_job
 from backupsync_client.cli.worker_template import parse_variables
 from backupsync_client.console import LiteralConsole, print_text
 from backupsync_client.formatting import defaults_text, with_option
-from backupsync_client.local.events import NullObserver, Observer
+from backupsync_client.local.events import Observer
 from backupsync_client.local.job_setup import (
     PreparedJob,
     RunOptions,
@@ -39,7 +39,7 @@ from backupsync_client.local.job_setup import (
     due_resume_iteration,
     start,
 )
-from backupsync_client.local.outputs import Outputs, TraceLinker
+from backupsync_client.local.outputs import Outputs
 from backupsync_client.local.progress.reporters import DdpProgress, LiveProgress, PlainProgress
 from backupsync_client.local.progress.summary import render_summary
 from backupsync_client.local.signals import SecondInterrupt
@@ -339,18 +339,16 @@ def _check_virtual_options(
 def _run(prepared: PreparedJob, outputs: Outputs, options: RunOptions, quiet: bool) -> int:
     observer = _observer(prepared, quiet)
     _warn_about_used_iteration(prepared)
-    if (
-        prepared.settings.virtual_processes
-        and prepared.directory.read_job().spec.stragglers.mode != "Observe"
-    ):
+    mode = prepared.directory.read_job().spec.stragglers.mode
+    if prepared.settings.virtual_processes and mode != "Observe":
         print_message(
             "spec.stragglers.mode has no effect with --virtual, because slow workers are not replaced in "
             "virtual time; use `backupsync simulate` to see what it would do"
         )
     outputs.link_trace()
-    engine = start(prepared, TraceLinker(outputs, observer), options)
+    engine = start(prepared, observer, options)
     try:
-        status = engine.run()
+        status = engine.run(outputs.link_trace)
     except SecondInterrupt:
         observer.close()
         print_message(f"job {prepared.directory.name}: all processes were killed; {_resume_hint(prepared)}")
@@ -377,7 +375,7 @@ def _import_spinner(quiet: bool) -> AbstractContextManager[object]:
 
 def _observer(prepared: PreparedJob, quiet: bool) -> Observer:
     if quiet:
-        return NullObserver()
+        return Observer()
     observer: Observer = PlainProgress()
     if prepared.directory.read_job().spec.is_ddp:
         observer = DdpProgress(prepared.directory)
@@ -387,7 +385,7 @@ def _observer(prepared: PreparedJob, quiet: bool) -> Observer:
         injected = ""
         if prepared.settings.virtual_processes:
             injected = "; it still runs in virtual time (the simulated clock of --virtual)"
-        elif _injects(prepared):
+        elif (prepared.settings.injection or {}).get("rules"):
             injected = "; artificial stragglers are still injected (pass --inject none to turn them off)"
         changed = f"; with these changes: {prepared.changes}" if prepared.changes else ""
         print_message(f"job {prepared.directory.name}: resuming from {_origin(prepared)}{changed}{injected}")
@@ -411,10 +409,6 @@ def _warn_about_used_iteration(prepared: PreparedJob) -> None:
         print_warning("; ".join(already_used(iteration, location)))
 
 
-def _injects(prepared: PreparedJob) -> bool:
-    return bool((prepared.settings.injection or {}).get("rules"))
-
-
 def _resume_hint(prepared: PreparedJob) -> str:
     arguments = prepared.settings.manifest_source
     spec = prepared.directory.read_job().spec
@@ -434,6 +428,4 @@ def _resume_hint(prepared: PreparedJob) -> str:
 def _profile(path: Path | None) -> dict[str, Any] | None:
     if path is None:
         return None
-    chosen = Profile() if str(path) == "none" else load_profile(path)
-    profile: dict[str, Any] = chosen.model_dump(mode="json", by_alias=True)
-    return profile
+    return (Profile() if str(path) == "none" else load_profile(path)).dump()

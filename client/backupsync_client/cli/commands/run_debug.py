@@ -15,9 +15,9 @@ from backupsync.spec import BackupSyncJob
 from backupsync_client.cli.output import INTERRUPTED, print_message
 from backupsync_client.cli.program_exception import ProgramRaised
 from backupsync_client.formatting import count, evaluation_text, metrics_text, number
-from backupsync_client.local.debug_manifest import debug_job
-from backupsync_client.local.debug_run import temporary_state, train
+from backupsync_client.local.debug_run import debug_job, train
 from backupsync_client.local.outputs import Outputs
+from backupsync_client.local.sockets import temporary_directory
 from backupsync_client.local.state_directory import JobDirectory
 from backupsync_client.local.validation import require_training_packages
 from backupsync_client.local.warm_start import resolve_warm_start, without_continuing
@@ -62,7 +62,9 @@ def run_debug(
         if status.iteration and not quiet:
             print_message(f"{name}: iteration {count(status.iteration)}  {_metrics(status)}")
 
-    with temporary_state(name) as directory:
+    with temporary_directory() as root:
+        directory = JobDirectory(root, name)
+        directory.create()
         outputs = Outputs(
             directory,
             trace and trace.absolute(),  # the program may change the working directory

@@ -1,10 +1,15 @@
 """`backupsync submit` and `backupsync wait`."""
 
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Annotated, Final
 
 import typer
+from rich.console import RenderableType
+from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
+from rich.text import Text
 
 from backupsync.errors import BackupSyncError
 from backupsync.planner.kube import names
@@ -15,14 +20,15 @@ from backupsync_client.cli.job_source import DryRunOption, JobOptions, to_yaml
 from backupsync_client.cli.options import JobName, Output, OutputOption, option_group
 from backupsync_client.cli.output import print_json, print_message
 from backupsync_client.cli.script_submission import PodOptions, UploadOptions, submission_of
-from backupsync_client.cli.upload_progress import upload_progress
 from backupsync_client.cluster import Client, Ended, Job, TimedOut
 from backupsync_client.cluster.job_secret import secret_of
 from backupsync_client.cluster.project_upload.project_archive import fits_client_side_apply
+from backupsync_client.cluster.project_upload.upload import UploadProgress
 from backupsync_client.cluster.references import claim_warnings
 from backupsync_client.cluster.submission import Submission
 from backupsync_client.cluster.watch import UNTIL, failure_reason
 from backupsync_client.console import print_text
+from backupsync_client.display import LiveDisplay, PlainDisplay
 
 TIMED_OUT: Final = 124
 """Exit code for a timeout, as in timeout(1)."""
@@ -151,7 +157,7 @@ def wait(
 
 def _send(client: Client, pods: PodOptions, replace: bool, resume: bool, submission: Submission) -> Job:
     _print_notes([*submission.remarks, *client.check(submission, pods.references)])
-    with upload_progress(submission.archive) as progress:
+    with _upload_progress(submission.archive) as progress:
         if replace or resume:
             job, about_earlier_job = client.replace(
                 submission, progress, resume=resume, on_wait=print_message
@@ -225,3 +231,23 @@ def _flags(target: ClusterBackend, job: Job) -> str:
         return target.flags
     other_flags = target.flags.replace("--cluster", "").strip()
     return f"{other_flags} -n {job.namespace}".strip()
+
+
+@contextmanager
+def _upload_progress(archive: bytes | None) -> Iterator[UploadProgress | None]:
+    """Yield a callback that shows how much of a project's archive is uploaded; None without an archive."""
+    if archive is None:
+        yield None
+        return
+    total = len(archive)
+    bar = Progress("uploading", BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
+    task = bar.add_task("", total=total)
+    with closing(LiveDisplay() if sys.stderr.isatty() else PlainDisplay()) as display:
+
+        def show(sent: int, waiting: str) -> None:
+            bar.update(task, completed=sent)
+            line = waiting or f"uploading: {sent / 1e6:.1f} of {total / 1e6:.1f} MB"
+            shown: RenderableType = Text(waiting, style="dim") if waiting else bar
+            display.update("done" if sent == total else "running", line, lambda _height: shown)
+
+        yield show

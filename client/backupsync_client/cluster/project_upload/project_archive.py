@@ -15,7 +15,7 @@ from backupsync_client.cluster.project_upload.program_configmap import (
     config_map,
     with_program,
 )
-from backupsync_client.cluster.project_upload.project import Project, ProjectFile
+from backupsync_client.cluster.project_upload.project_scan import Project, ProjectFile
 
 _APPLY_BYTES: Final = 255 * 1024
 """Client-side `kubectl apply` copies an object into an annotation, which holds 256 KiB."""

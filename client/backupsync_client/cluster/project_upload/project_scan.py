@@ -8,14 +8,12 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path, PurePosixPath
-from typing import Final
+from typing import Final, NamedTuple
 
 from pathspec import GitIgnoreSpec
 
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.file_status import is_dir, is_symlink
-from backupsync_client.cluster.passwords import has_password
-from backupsync_client.cluster.project_upload.project import ProjectFile
 from backupsync_client.cluster.project_upload.project_ignore import (
     IgnoreRules,
     ignored_by_git,
@@ -24,6 +22,7 @@ from backupsync_client.cluster.project_upload.project_ignore import (
     top_of,
     tracked_but_ignored,
 )
+from backupsync_client.cluster.secret_values import has_password
 
 MAX_FILES: Final = 50_000
 """The most files and directories that one scan collects, since a link may lead to a whole dataset."""
@@ -55,6 +54,34 @@ _PIP_LINE: Final = re.compile(r"(?m)^[ \t]*(?:--?[a-z]|git\+|[\w.,\[\]-]+ *@ *[a
 _SECRET_OBJECT: Final = re.compile(r"(?m)^kind: *Secret\s*$")
 _SEARCHED_BYTES: Final = 4 * 1024 * 1024
 """How much of a file is searched for passwords. No manifest is larger, and a file of data may be huge."""
+MAX_PROJECT_BYTES: Final = 256 * 1024 * 1024
+"""The largest total size of the files that `submit` uploads for a job, before compression."""
+
+
+class ProjectFile(NamedTuple):
+    """A file to upload. A symbolic link is uploaded as a copy of its target."""
+
+    source: Path
+    path: str
+    """The file's relative path in the job's working directory, with forward slashes."""
+    size: int
+    executable: bool
+
+
+class Project(NamedTuple):
+    """The files and empty directories that `submit` uploads as a job's working directory."""
+
+    files: tuple[ProjectFile, ...]
+    empty_directories: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    """Messages for the user about which files were left out of the upload, and why."""
+    omissions: tuple[str, ...] = ()
+    """Those of the notes that name files which the filter has left out, such as git-ignored ones."""
+
+    @property
+    def size(self) -> int:
+        """The total size of the files, in bytes."""
+        return sum(file.size for file in self.files)
 
 
 class Omission(StrEnum):

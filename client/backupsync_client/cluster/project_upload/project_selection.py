@@ -17,12 +17,14 @@ from backupsync.runtime.formatting import format_size
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob, ProgramSpec
 from backupsync_client.cluster.project_upload import program_configmap
-from backupsync_client.cluster.project_upload.project import MAX_PROJECT_BYTES, Project, ProjectFile
 from backupsync_client.cluster.project_upload.project_archive import fits_manifest
 from backupsync_client.cluster.project_upload.project_imports import is_local, named_paths, program_code
 from backupsync_client.cluster.project_upload.project_scan import (
+    MAX_PROJECT_BYTES,
     REMEDIES,
     Omission,
+    Project,
+    ProjectFile,
     Scan,
     absolute,
     project_file,

@@ -3,7 +3,6 @@
 import os
 import time
 from contextlib import suppress
-from functools import cached_property
 from pathlib import Path
 from typing import IO
 
@@ -26,9 +25,9 @@ from backupsync_client.formatting import (
     skipping_text,
     without_repeated_ending,
 )
-from backupsync_client.local.events import Event, Snapshot
+from backupsync_client.local.events import Event, Observer, Snapshot
+from backupsync_client.local.program_output import QUIET_SECONDS, OutputPrinter
 from backupsync_client.local.progress.details import phase_of
-from backupsync_client.local.progress.output_printer import QUIET_SECONDS, OutputPrinter
 from backupsync_client.local.progress.status import render_live
 from backupsync_client.local.state_directory import JobDirectory
 
@@ -43,56 +42,13 @@ _OTHER_LINES = 12
 """Terminal lines that the live progress view reserves for everything but its table of workers."""
 
 
-class TracebackDeduplicator:
-    """Shows a traceback only once when several workers crash with the same error."""
-
-    def __init__(self) -> None:
-        self._seen: set[str] = set()
-
-    def shorten(self, event: Event) -> Event:
-        """Return the event, with its error output cut to one line if the same error was shown before."""
-        if not event.detail:
-            return event
-        end = event.detail.splitlines()[-1]
-        if end in self._seen:
-            return msgspec.structs.replace(event, detail=f"(same as above: {end})")
-        self._seen.add(end)
-        return event
-
-
-class _CauseDeduplicator:
-    """Shortens warnings that repeat a recent one's cause and advice, as when several workers crash alike."""
-
-    def __init__(self) -> None:
-        self._last_whole_by_reason: dict[str, Event] = {}
-
-    def shorten(self, event: Event) -> Event:
-        """Put "as above" in place of an ending that repeats a recent warning with the same reason."""
-        if event.kind != "Warning":
-            return event
-        earlier = self._last_whole_by_reason.get(event.reason)
-        if earlier is not None and event.at - earlier.at <= _REPEAT_SECONDS:
-            message = without_repeated_ending(event.message, earlier.message)
-            if message != event.message:
-                return msgspec.structs.replace(event, message=message)
-        self._last_whole_by_reason[event.reason] = event
-        return event
-
-
-class _Reporter(Display):
+class _Reporter(Display, Observer):
     """A mixin that feeds a local job's snapshots, events and program output to a `Display`."""
 
-    @cached_property
-    def _tracebacks(self) -> TracebackDeduplicator:
-        return TracebackDeduplicator()
-
-    @cached_property
-    def _causes(self) -> _CauseDeduplicator:
-        return _CauseDeduplicator()
-
-    @cached_property
-    def _output(self) -> OutputPrinter:
-        return OutputPrinter()
+    def __init__(self) -> None:
+        self._output = OutputPrinter()
+        self._shown_errors: set[str] = set()
+        self._last_whole_warnings: dict[str, Event] = {}
 
     def show(self, snapshot: Snapshot) -> None:
         """Show the new output, and the job's state unless the program is in the middle of a line."""
@@ -106,12 +62,33 @@ class _Reporter(Display):
 
     def show_event(self, event: Event) -> None:
         """Show an event, unless it is routine, or its error was already shown or is left to the summary."""
-        if is_routine(event) or event.reason == reasons.PROGRAM_REFUSED:
+        is_routine = event.kind == "Normal" and event.reason in _ROUTINE
+        if is_routine or event.reason == reasons.PROGRAM_REFUSED:
             return
-        shortened = self._tracebacks.shorten(event)
+        shortened = self._without_repeated_error(event)
         if event.role == "worker" and shortened != event:
             return  # the planner's event about this exit names the worker and the error too
-        self.add_event(event_line(self._causes.shorten(shortened)), warning=event.kind == "Warning")
+        if event.kind == "Warning":
+            shortened = self._without_repeated_cause(shortened)
+        self.add_event(event_line(shortened), warning=event.kind == "Warning")
+
+    def _without_repeated_error(self, event: Event) -> Event:
+        if not event.detail:
+            return event
+        end = event.detail.splitlines()[-1]
+        if end in self._shown_errors:
+            return msgspec.structs.replace(event, detail=f"(same as above: {end})")
+        self._shown_errors.add(end)
+        return event
+
+    def _without_repeated_cause(self, warning: Event) -> Event:
+        earlier = self._last_whole_warnings.get(warning.reason)
+        if earlier is not None and warning.at - earlier.at <= _REPEAT_SECONDS:
+            message = without_repeated_ending(warning.message, earlier.message)
+            if message != warning.message:
+                return msgspec.structs.replace(warning, message=message)
+        self._last_whole_warnings[warning.reason] = warning
+        return warning
 
 
 class LiveProgress(LiveDisplay, _Reporter):
@@ -169,9 +146,8 @@ class DdpProgress(PlainProgress):
         """Print progress if the script has been quiet, or if the job is newly stopping or suspended."""
         if members := snapshot.status.members:
             self._log = self._directory.worker_log(0, members[0].attempt, 0)
-        if self._is_quiet() or (
-            phase_of(snapshot) != self._phase and phase_of(snapshot) in _ANNOUNCED_PHASES
-        ):
+        phase = phase_of(snapshot)
+        if self._is_quiet() or (phase != self._phase and phase in _ANNOUNCED_PHASES):
             super().show(snapshot)
 
     def close(self) -> None:
@@ -244,11 +220,6 @@ def progress_line(snapshot: Snapshot) -> str:
         f"eta {clock(status.eta_seconds)}" if status.eta_seconds is not None and is_training else "",
     ]
     return "  ".join([head, *(part for part in parts if part)])
-
-
-def is_routine(event: Event) -> bool:
-    """Whether an event is too ordinary for the progress display, such as a process's normal start."""
-    return event.kind == "Normal" and event.reason in _ROUTINE
 
 
 def event_line(event: Event) -> str:

@@ -21,7 +21,7 @@ from backupsync.runtime.formatting import format_count, name_workers, percent
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.formatting import clock, count, format_metric, seconds
-from backupsync_client.largest_loss import recovery_remedy
+from backupsync_client.job_details import recovery_remedy
 from backupsync_client.local.progress.details import stored_details
 from backupsync_client.local.state_directory import has_checkpoint, latest_checkpoint
 from backupsync_client.relevance import current_breakdown, without_minor_remedies
