@@ -24,11 +24,8 @@ IMPLEMENTATION: Final = ("foreach", "fused")
 class MixedOptimizer(torch.optim.Optimizer):
     """An optimizer with a different class for each parameter group, and one shared state."""
 
-    make: Callable[[str, dict[str, Any]], torch.optim.Optimizer]
-    """Builds the torch optimizer for one parameter group, given the optimizer's class name and that group."""
-
     def __init__(self, groups: Sequence[dict[str, Any]]) -> None:
-        self._parts = [type(self).make(group[KIND], group) for group in groups]
+        self._parts = list(map(_optimizer_of, groups))
         super().__init__([part.param_groups[0] for part in self._parts], self._parts[0].defaults)
         for part, group in zip(self._parts, self.param_groups, strict=True):
             part.param_groups = [group]
@@ -99,16 +96,16 @@ def build(
     ]
     kinds = [group.keywords.get(KIND, spec.name) for group in groups]
     if len(set(kinds)) > 1:
-        return _Mixed([group | {KIND: kind} for group, kind in zip(parameter_groups, kinds, strict=True)])
+        return MixedOptimizer(
+            [group | {KIND: kind} for group, kind in zip(parameter_groups, kinds, strict=True)]
+        )
     base = {key: value for key, value in parameter_groups[0].items() if key != "params"}
     return uncompiled(kinds[0])(parameter_groups, **base, **(options or fastest(kinds[0])))
 
 
-class _Mixed(MixedOptimizer):
-    @staticmethod
-    def make(kind: str, group: dict[str, Any]) -> torch.optim.Optimizer:
-        optimizer_class: Callable[..., torch.optim.Optimizer] = uncompiled(kind)
-        return optimizer_class([group], lr=group["lr"], **fastest(kind))
+def _optimizer_of(group: dict[str, Any]) -> torch.optim.Optimizer:
+    optimizer_class: Callable[..., torch.optim.Optimizer] = uncompiled(group[KIND])
+    return optimizer_class([group], lr=group["lr"], **fastest(group[KIND]))
 
 
 @functools.cache
