@@ -1,6 +1,6 @@
-"""Computes a worker's injected step times, and the ideal iteration times that follow from them."""
+"""Computes a worker's injected step times."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from backupsync.inject.profile import Profile, Resource, as_profile
@@ -100,28 +100,3 @@ def ideal_step_seconds(
         for index, place in enumerate(places)
     ]
     return None if None in injected else sorted(seconds for seconds in injected if seconds is not None)
-
-
-def ideal_seconds(
-    profile: Profile | dict[str, Any] | None,
-    iterations: Iterable[int],
-    ranks: Sequence[int] | Callable[[int], Sequence[Place]],
-    required: int | Callable[[int], int],
-) -> list[float] | None:
-    """Return each iteration's N-th shortest step time; None unless the profile prescribes step times.
-
-    `ranks` are the N + b ranks and `required` is N. Either may be a function of the iteration.
-    """
-    profile = as_profile(profile)
-    if profile is None:
-        return None
-    fixed_places = [Place(rank) for rank in ranks] if not callable(ranks) else []
-    ideal = []
-    for iteration in iterations:
-        places = ranks(iteration) if callable(ranks) else fixed_places
-        injected = ideal_step_seconds(profile, iteration, places)
-        needed = required(iteration) if callable(required) else required
-        if injected is None or len(injected) < needed:
-            return None
-        ideal.append(injected[needed - 1])
-    return ideal

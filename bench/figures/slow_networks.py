@@ -15,7 +15,6 @@ from harness import network_namespaces as network
 from harness.interleaving import Start, alternate, printed_timings
 from harness.measurement import Config, Row, Trial, ratio, row, split_budget, write
 
-from backupsync.inject import ideal_seconds
 from figures import iteration_time, straggler_speedup
 
 GIGABITS: Final = (1.0, 10.0)
@@ -54,11 +53,9 @@ def waits() -> tuple[float, float]:
     """Return the mean time to the slowest and to the N-th fastest worker, in healthy step times."""
     profile = {"stepSeconds": 1.0, "rules": straggler_speedup.RULES[next(iter(straggler_speedup.GOALS))]}
     slowest, needed = (
-        ideal_seconds(profile, range(DRAWS), range(straggler_speedup.MACHINES), place)
+        straggler_speedup.ideal_seconds(profile, range(DRAWS), place)
         for place in (straggler_speedup.MACHINES, straggler_speedup.N)
     )
-    assert slowest is not None
-    assert needed is not None
     return statistics.fmean(slowest), statistics.fmean(needed)
 
 

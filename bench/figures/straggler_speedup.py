@@ -18,7 +18,7 @@ from harness.interleaving import Timing, job, program, record_trials
 from harness.local_runs import MOMENTUM, WARM_UP
 from harness.measurement import Config, Row, Trial, ratio, split_budget, write
 
-from backupsync.inject import ideal_seconds
+from backupsync.inject import Place, Profile, ideal_step_seconds
 
 N: Final = 6
 B: Final = 2
@@ -73,14 +73,24 @@ def lowest(losses: Sequence[float]) -> float:
     return min(statistics.fmean(losses[end - SMOOTHED : end]) for end in ends)
 
 
+def ideal_seconds(profile: dict[str, Any], iterations: Sequence[int], required: int) -> list[float]:
+    """Return the time after which `required` of the machines have finished each iteration's injected step."""
+    parsed = Profile.model_validate(profile)
+    places = [Place(rank) for rank in range(MACHINES)]
+    ideal = []
+    for iteration in iterations:
+        step_seconds = ideal_step_seconds(parsed, iteration, places)
+        assert step_seconds is not None
+        ideal.append(step_seconds[required - 1])
+    return ideal
+
+
 def measured(timings: Sequence[Timing], profile: dict[str, Any], needed: dict[str, int]) -> Measured:
     """Summarise a trial. `needed` is each side's number of iterations to the target loss."""
     mine = [timing for timing in timings if timing.side == "ours"]
     theirs = [timing for timing in timings if timing.side == "DDP"]
-    ideal = ideal_seconds(profile, [timing.number for timing in mine], range(MACHINES), N)
-    slowest = ideal_seconds(profile, [timing.number for timing in theirs], range(MACHINES), MACHINES)
-    assert ideal is not None
-    assert slowest is not None
+    ideal = ideal_seconds(profile, [timing.number for timing in mine], N)
+    slowest = ideal_seconds(profile, [timing.number for timing in theirs], MACHINES)
     iterations = {
         "DDP": [timing.seconds for timing in theirs],
         "DDP, ideal": slowest,

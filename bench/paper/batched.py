@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from backupsync.report import EvaluationPoint
+from backupsync.report.model import EvaluationPoint
 from backupsync.spec import JobSpec
 from backupsync_aggregator.tensors.learning_rate import LearningRate
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything

@@ -2,7 +2,7 @@
 
 import pytest
 
-from backupsync.inject import Injector, Place, ProfileError, ideal_seconds, local_node, parse_profile
+from backupsync.inject import Injector, Place, ProfileError, ideal_step_seconds, local_node, parse_profile
 
 PERSISTENT = "stepSeconds: 0.1\nrules: [{{kind: Persistent, factor: 3, {binding}}}]"
 
@@ -115,24 +115,15 @@ def test_an_invalid_profile_in_a_launch_is_refused():
         Injector({"stepSeconds": -1}, 0, 1, "a")
 
 
-def test_the_ideal_is_the_nth_fastest_of_all_workers():
+def test_the_ideal_step_times_of_an_iteration_are_sorted():
     profile = parse_profile("stepSeconds: 0.1\nrules: [{kind: Persistent, factor: 5, ranks: [0, 1]}]")
-    assert ideal_seconds(profile, range(3), range(6), 4) == [0.1] * 3
-    assert ideal_seconds(profile, range(3), range(6), 5) == [0.5] * 3
-    replaced = ideal_seconds(
-        profile.model_copy(update={"rules": []}), [0], lambda _: [Place(0), Place(1, 2)], lambda _: 2
-    )
-    assert replaced == [0.1]
+    places = [Place(rank) for rank in range(6)]
+    assert ideal_step_seconds(profile, 2, places) == [0.1] * 4 + [0.5] * 2
 
 
 @pytest.mark.parametrize("text", ["rules: [{kind: Persistent, factor: 2}]", "seed: 1"])
 def test_without_absolute_times_there_is_no_ideal(text):
-    assert ideal_seconds(parse_profile(text), range(3), range(6), 4) is None
-    assert ideal_seconds(None, range(3), range(6), 4) is None
-
-
-def test_more_required_than_there_are_ranks_has_no_ideal():
-    assert ideal_seconds(parse_profile("stepSeconds: 1"), range(3), range(3), 4) is None
+    assert ideal_step_seconds(parse_profile(text), 0, [Place(0)]) is None
 
 
 def test_every_attempt_of_a_local_run_has_its_own_node():
