@@ -137,10 +137,7 @@ class StepStatsCollector:
         """Record the job's shard count and transfer size, and drop all earlier times if either changed."""
         previous = self.traffic
         self.traffic = line
-        if previous is not None and (previous.shards, previous.worker_bytes) != (
-            line.shards,
-            line.worker_bytes,
-        ):
+        if previous and (previous.shards != line.shards or previous.worker_bytes != line.worker_bytes):
             self._times = {}
             self._censored = {}
             self.reset_arrivals()

@@ -1,7 +1,8 @@
 """Builds a report from a trace, in constant memory."""
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from msgspec import UNSET, structs
@@ -24,24 +25,13 @@ from backupsync.report.model import (
     Staleness,
     WorkerReport,
 )
-from backupsync.report.stats import (
-    Curve,
-    Histogram,
-    Join,
-    averaged,
-    downsample,
-    mean,
-    newest,
-    percentiles,
-    summary,
-)
+from backupsync.report.stats import Curve, Histogram, Join, averaged, downsample, mean, newest
 from backupsync.report.trace_accumulator import Accumulator
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
 from backupsync.trace import Header, Line
 
 MAX_IDEAL_DRAWS: Final = 200_000
 """The most injected step times to compute for the ideal. A longer run's iterations are sampled evenly."""
-__all__ = ["MAX_IDEAL_DRAWS", "MAX_POINTS", "from_trace"]
 _P = TypeVar("_P", EvaluationPoint, LoggedPoint)
 MAX_POINTS: Final = 500
 _PERCENTS: Final = [percent / 100 for percent in range(101)]
@@ -58,9 +48,7 @@ def ideal_step_times(header: Header, sums: Totals) -> list[tuple[int, list[float
     if profile is None or not points:
         return []
     aggregation = header.manifest.get("spec", {}).get("aggregation", {})
-    places = WorkersByIteration(
-        aggregation, sums.sizes, {rank: totals.attempts for rank, totals in sums.ranks.items()}
-    )
+    places = partial(_workers_of, _initial_size(aggregation), sums)
     most_workers = max(len(places(point.iteration - 1)) for point in (points[0], points[-1]))
     stride = math.ceil(len(points) * most_workers / MAX_IDEAL_DRAWS)
     statistics = []
@@ -72,27 +60,16 @@ def ideal_step_times(header: Header, sums: Totals) -> list[tuple[int, list[float
     return statistics
 
 
-class WorkersByIteration:
-    """Gives the rank, attempt and node of each of the N + b workers in any iteration of a run."""
-
-    def __init__(
-        self,
-        aggregation: Mapping[str, Any],
-        sizes: Sequence[tuple[int, int, int]],
-        attempts: Mapping[int, Sequence[tuple[int, int]]],
-    ) -> None:
-        self._sizes = [(0, *_initial_size(aggregation)), *sizes]
-        self._attempts = attempts
-
-    def __call__(self, iteration: int) -> list[Place]:
-        """Return the workers of `iteration`, on the nodes that a local run makes up for them."""
-        _, required, backups = [size for size in self._sizes if size[0] <= iteration][-1]
-        return [self._place(rank, iteration) for rank in range(required + backups)]
-
-    def _place(self, rank: int, iteration: int) -> Place:
-        begun = [attempt for since, attempt in self._attempts.get(rank, []) if since <= iteration]
+def _workers_of(initial_size: tuple[int, int], sums: Totals, iteration: int) -> list[Place]:
+    """Return the N + b workers of `iteration`, on the nodes that a local run makes up for them."""
+    sizes = [initial_size, *(size[1:] for size in sums.sizes if size[0] <= iteration)]
+    places = []
+    for rank in range(sum(sizes[-1])):
+        attempts = sums.ranks[rank].attempts if rank in sums.ranks else []
+        begun = [attempt for since, attempt in attempts if since <= iteration]
         attempt = begun[-1] if begun else 1
-        return Place(rank, attempt, local_node(rank, attempt))
+        places.append(Place(rank, attempt, local_node(rank, attempt)))
+    return places
 
 
 def _initial_size(aggregation: Mapping[str, Any]) -> tuple[int, int]:
@@ -124,13 +101,14 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
 def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     header = accumulator.header
     ended = accumulator.ended
+    account = accumulator.account
     aggregation: dict[str, Any] = header.manifest.get("spec", {}).get("aggregation", {})
     mode = str(aggregation.get("mode", "BackupSync"))
     batches_per_epoch = sums.batches_per_epoch or header.batches_per_epoch
-    has_other_sizes = accumulator.account.missing_batches > 0 or sums.redistributed > 0
+    has_other_sizes = account.missing_batches > 0 or sums.redistributed > 0
     has_ideal_times = mode != "Async" and not has_other_sizes and (aggregation.get("localSteps") or 1) <= 1
     statistics = ideal_step_times(header, sums) if has_ideal_times else []
-    ideal = [ideal_times[n - 1] for n, ideal_times in statistics]
+    ideal = Histogram(values=[ideal_times[n - 1] for n, ideal_times in statistics])
     examples = sums.last.examples if sums.last else sums.inherited_examples
     own_examples = examples - sums.inherited_examples
     own_updates = sums.updates - sums.inherited_updates
@@ -139,8 +117,8 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     decided = sum(sums.outcomes.values())
     inherited_batches = sums.inherited_batches or 0
     handed_out = sums.highest + 1 - sums.unfinished - inherited_batches
-    applied = sums.accepted - accumulator.account.missing_batches + accumulator.account.regrouped_batches
-    if unreadable := accumulator.account.examples_left_out:
+    applied = sums.accepted - account.missing_batches + account.regrouped_batches
+    if unreadable := account.examples_left_out:
         applied -= unreadable / (
             header.manifest["spec"]["training"]["batchSize"] * (aggregation.get("localSteps") or 1)
         )
@@ -149,12 +127,10 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         [count / batches_per_epoch for count in sums.passes] if batches_per_epoch and not unreadable else []
     )
     doubts = (reasons.DATA_DIFFERS, *(_INEXACT_DATA_SHARDS if sums.data_shard_examples else ()))
-    has_doubts = any(reason in accumulator.account.noticed for reason in doubts)
+    has_doubts = any(reason in account.noticed for reason in doubts)
     has_failed_on_data = ended is not None and ended.reason == reasons.WRONG_DATA
     knows_start = sums.inherited_batches is not None
-    knows_coverage = knows_start and not (
-        has_doubts or has_failed_on_data or accumulator.account.has_own_data
-    )
+    knows_coverage = knows_start and not (has_doubts or has_failed_on_data or account.has_own_data)
     required, backups = _initial_size(aggregation)
     final_size = sums.sizes[-1][1:] if sums.sizes else (required, backups)
     return Report(
@@ -169,12 +145,9 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         else UNSET,
         iteration_seconds=sums.seconds.summary(),
         iteration_quantiles=sums.seconds.quantiles(_PERCENTS),
-        time_breakdown=accumulator.account.breakdown(
-            header.manifest, batches_per_epoch, is_first_manifest=True
-        )
-        or UNSET,
-        ideal_seconds=summary(ideal),
-        ideal_quantiles=percentiles(ideal),
+        time_breakdown=account.breakdown(header.manifest, batches_per_epoch, is_first_manifest=True) or UNSET,
+        ideal_seconds=ideal.summary(),
+        ideal_quantiles=ideal.quantiles(_PERCENTS),
         redistribution=_redistribution(sums) or UNSET,
         data_shards=_data_shards(sums) or UNSET,
         examples=examples,
@@ -182,8 +155,7 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         wall_seconds=wall_seconds,
         final=_final(sums, succeeded=ended is not None and ended.outcome == "Succeeded"),
         workers=[
-            _worker(rank, totals, accumulator.account.batch_size(rank))
-            for rank, totals in sorted(sums.ranks.items())
+            _worker(rank, totals, account.batch_size(rank)) for rank, totals in sorted(sums.ranks.items())
         ],
         dropped_ratio=sums.batches.get("dropped", BatchTotals()).count / decided if decided else 0.0,
         coverage=coverage if knows_coverage else None,

@@ -69,15 +69,11 @@ class Result(Struct, frozen=True, kw_only=True, rename="camel"):
     examples: int | UnsetType = UNSET
     """The number of examples that the run has trained on; omitted if that is unknown."""
 
-    def labelled(self) -> dict[str, str]:
-        """Map each metric's display label, such as `train accuracy`, to its name in `metrics`."""
-        return {self._label(name): name for name in self.metrics}
-
     def with_labels(self) -> Self:
         """Return this run's result with display labels, such as `train accuracy`, as its metrics' names."""
         return replace(
             self,
-            metrics={label: self.metrics[name] for label, name in self.labelled().items()},
+            metrics={self._label(name): value for name, value in self.metrics.items()},
             measured_at={self._label(name): at for name, at in self.measured_at.items()},
             missing=tuple(map(self._label, self.missing)),
         )

@@ -318,16 +318,6 @@ class Report(Struct, frozen=True, kw_only=True):
         return not (self.is_retired and accepted and accepted.examples_mean == 1)
 
     @property
-    def steady(self) -> dict[str, float]:
-        """The run's final metrics, with the mean `recent_loss` in place of the last update's noisy loss.
-
-        They are left as they are if an evaluation has returned a `loss`.
-        """
-        if self.recent_loss is None or any("loss" in point.metrics for point in self.evaluations):
-            return self.final
-        return self.final | {"loss": self.recent_loss}
-
-    @property
     def recent_loss(self) -> float | None:
         """The mean training loss over the last 5 % of the run."""
         count = max(1, len(self.curve) // 20)
@@ -347,32 +337,6 @@ class Report(Struct, frozen=True, kw_only=True):
                 for name, value in point.metrics.items():
                     series.setdefault(f"{kind}/{name}", []).append((point.iteration, value))
         return series
-
-    def time_to(self, metric: str, threshold: float) -> float | None:
-        """Find when a metric first reached a threshold.
-
-        Args:
-            metric: An evaluation metric or, failing that, the training `loss` or a logged metric.
-            threshold: The value to reach: from above for losses and errors, otherwise from below.
-
-        Returns:
-            The wall time in seconds, or None if the threshold was never reached.
-        """
-        points = [
-            (point.wall_seconds, point.metrics[metric])
-            for point in self.evaluations
-            if metric in point.metrics
-        ]
-        if not points and metric == "loss":
-            points = [(point.wall_seconds, point.loss) for point in self.curve if point.loss is not None]
-        if not points:
-            points = [
-                (point.wall_seconds, point.metrics[metric])
-                for point in self.logged
-                if metric in point.metrics
-            ]
-        sign = -1.0 if lower_is_better(metric) else 1.0
-        return next((wall for wall, value in points if sign * value >= sign * threshold), None)
 
     def write(self, path: Path) -> None:
         """Write the report to `path` as JSON, atomically.

@@ -2,14 +2,13 @@
 
 from typing import Final
 
-import msgspec
 from msgspec import UNSET, structs
 
 from backupsync import reasons
 from backupsync.report.model import Report
 from backupsync.report.stats import Histogram
-from backupsync.report.trace_totals import Totals
-from backupsync.trace import Iteration, Line, Summary, TraceError
+from backupsync.report.trace_totals import Totals, read_sums
+from backupsync.trace import Iteration, Line, Summary
 
 _ADVICE_ON_SPEED: Final = frozenset({reasons.EXCHANGE_BOTTLENECK, reasons.BACKUPS_WASTED})
 """These warnings would blame the aggregator for the chief's time, or name settings that such a job lacked."""
@@ -26,15 +25,7 @@ class RetiredRun:
         if isinstance(line, Iteration) and line.chief_seconds is not UNSET:
             self._seconds.extend([line.chief_seconds])
         elif isinstance(line, Summary):
-            try:
-                self._seconds = msgspec.convert(
-                    line.sums.get("chief", {}), Histogram, strict=False, str_keys=True
-                )
-            except msgspec.ValidationError as error:
-                raise TraceError(
-                    f"the trace file's summary of the iterations up to {line.iteration} cannot be read: "
-                    f"{error}"
-                ) from error
+            self._seconds = read_sums(line, line.sums.get("chief", {}), Histogram)
 
     def complete(self, report: Report, sums: Totals) -> Report:
         """Return the `report` that was built from the trace's `sums`, with the figures that differ."""

@@ -2,12 +2,12 @@
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, groupby
 from operator import attrgetter
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from backupsync.report.model import Quantiles
 
@@ -32,16 +32,6 @@ def quantile(ascending: Sequence[float], q: float) -> float:
 def mean(values: Sequence[float]) -> float | None:
     """Return the mean, or None without values."""
     return sum(values) / len(values) if values else None
-
-
-def summary(values: Sequence[float]) -> Quantiles | None:
-    """Return p50, p90, p99 and the mean, or None without values."""
-    return Histogram(values=list(values)).summary()
-
-
-def percentiles(values: Sequence[float]) -> list[float]:
-    """Return the 101 percentiles from 0 to 100, or an empty list without values."""
-    return Histogram(values=list(values)).quantiles([percent / 100 for percent in range(101)])
 
 
 class Histogram(Struct, omit_defaults=True):
@@ -185,20 +175,9 @@ def averaged(points: list[Point]) -> Point:
         for name, (total, count) in point.values.items():
             earlier_total, earlier_count = values.get(name, (0.0, 0))
             values[name] = (earlier_total + total, earlier_count + count)
-    return _joined(points, values)
+    return structs.replace(newest(points), values=values)
 
 
 def newest(points: list[Point]) -> Point:
     """Merge consecutive points of a metrics curve into one, with the metrics of the last."""
-    return _joined(points, points[-1].values)
-
-
-def until(points: Iterable[Point], iteration: int) -> list[Point]:
-    """Return the points of a metrics curve up to and including `iteration`."""
-    return [point for point in points if point.iteration <= iteration]
-
-
-def _joined(points: list[Point], values: dict[str, tuple[float, int]]) -> Point:
-    last = points[-1]
-    count = sum(point.count for point in points)
-    return Point(count, last.at, last.iteration, last.examples, last.needed, values)
+    return structs.replace(points[-1], count=sum(point.count for point in points))

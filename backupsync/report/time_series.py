@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from backupsync.report.stats import Point
 from backupsync.report.trace_history import RollbackFilter, resumes_of
 from backupsync.report.trace_totals import Totals
 from backupsync.trace import Evaluation, Iteration, Line, Summary
@@ -48,17 +47,14 @@ def metric_samples(lines: Iterable[Line]) -> Iterator[MetricSample]:
                 yield MetricSample("evaluation", line.iteration, line.at, None, line.metrics)
             case Summary():
                 yield from _from_summary(Totals.load(line))
-            case _:
-                pass
 
 
 def _from_summary(sums: Totals) -> list[MetricSample]:
     curves = {"train": sums.curve, "logged": sums.logged, "evaluation": sums.evaluations}
     samples = []
     for kind, curve in curves.items():
-        samples += [_sample(kind, point) for point in curve.points]
+        samples += [
+            MetricSample(kind, point.iteration, point.at, point.examples, point.means())
+            for point in curve.points
+        ]
     return sorted(samples, key=lambda sample: sample.iteration)
-
-
-def _sample(kind: str, point: Point) -> MetricSample:
-    return MetricSample(kind, point.iteration, point.at, point.examples, point.means())

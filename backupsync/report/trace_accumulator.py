@@ -1,6 +1,7 @@
 """Accumulates the lines of a trace into its totals."""
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -9,7 +10,7 @@ from backupsync.analysis.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.protocol.batch_ranges import batch_index
 from backupsync.protocol.wire.messages import SKIPPED_BATCH
 from backupsync.report.retired_run import RetiredRun
-from backupsync.report.stats import Histogram, Point, averaged, newest
+from backupsync.report.stats import Histogram, Point, averaged, mean, newest
 from backupsync.report.trace_history import RollbackFilter, open_trace
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
 from backupsync.spec.retired import is_retired
@@ -48,19 +49,14 @@ class Arrivals:
     def __init__(self, closed: float = -1) -> None:
         self.closed = closed
         """The latest iteration that was added to the totals. Later gradients for it are ignored."""
-        self._open: dict[int, list[Gradient]] = {}
+        self._open: dict[int, list[Gradient]] = defaultdict(list)
 
     def add(self, gradients: list[Gradient]) -> None:
         """Buffer the gradients that arrived in full, were not refused, and belong to an open iteration."""
-        waiting = self._open
-        closed = self.closed
         for gradient in gradients:
-            number = gradient.iteration
-            if gradient.outcome != "refused" and gradient.reason not in UNSEEN and number > closed:
-                if number in waiting:
-                    waiting[number].append(gradient)
-                else:
-                    waiting[number] = [gradient]
+            is_complete = gradient.outcome != "refused" and gradient.reason not in UNSEEN
+            if is_complete and gradient.iteration > self.closed:
+                self._open[gradient.iteration].append(gradient)
 
     def close(self, newest: float, sums: Totals) -> None:
         """Add the arrival times and the differences in loss of the iterations up to `newest` to `sums`."""
@@ -84,17 +80,15 @@ def _arrival_times(gradients: list[Gradient]) -> list[float]:
 
 def _difference(gradients: list[Gradient]) -> float | None:
     """Return the mean loss of an iteration's dropped gradients minus that of its accepted ones."""
-    dropped = [
-        gradient.loss for gradient in gradients if gradient.outcome == "dropped" and gradient.loss is not None
-    ]
-    if not dropped:
+    dropped = _mean_loss(gradients, "dropped")
+    if dropped is None:
         return None
-    accepted = [
-        gradient.loss
-        for gradient in gradients
-        if gradient.outcome == "accepted" and gradient.loss is not None
-    ]
-    return sum(dropped) / len(dropped) - sum(accepted) / len(accepted) if accepted else None
+    accepted = _mean_loss(gradients, "accepted")
+    return None if accepted is None else dropped - accepted
+
+
+def _mean_loss(gradients: list[Gradient], outcome: str) -> float | None:
+    return mean([line.loss for line in gradients if line.outcome == outcome and line.loss is not None])
 
 
 def _pieces(gradient: Gradient) -> list[tuple[int, float]]:
@@ -261,8 +255,6 @@ class Accumulator:
                 self.account = RunCounters.load(self._sums.account)
             case Ended():
                 self.ended = line
-            case _:
-                pass
 
     def _flush(self) -> None:
         if gradients := self._gradients:
@@ -284,13 +276,9 @@ class Accumulator:
             self._arrivals.close(updates[-1].iteration - LOOK_BACK, self._sums)
 
     def _count_gradients(self, gradients: list[Gradient]) -> None:
-        groups: dict[tuple[int, int, str, str | None], list[Gradient]] = {}
+        groups: dict[tuple[int, int, str, str | None], list[Gradient]] = defaultdict(list)
         for gradient in gradients:
-            key = gradient.rank, gradient.attempt, gradient.outcome, gradient.reason
-            if key in groups:
-                groups[key].append(gradient)
-            else:
-                groups[key] = [gradient]
+            groups[gradient.rank, gradient.attempt, gradient.outcome, gradient.reason].append(gradient)
         for (number, attempt, outcome, reason), group in groups.items():
             sums = self._sums
             count = len(group)

@@ -30,7 +30,6 @@ from backupsync.trace import (
 )
 
 _Validity = Callable[[Any, float], bool]
-__all__ = ["History", "applied_in"]
 
 
 def applied_in(gradient: Gradient) -> int:
@@ -104,25 +103,12 @@ class History:
     iterations: list[Iteration] = field(default_factory=list)
     gradients: list[Gradient] = field(default_factory=list)
     evaluations: list[Evaluation] = field(default_factory=list)
-    resized: list[Resized] = field(default_factory=list)
     regrouped: list[Regrouped] = field(default_factory=list)
     noted: list[LeftOut | Unsaved | Noticed] = field(default_factory=list)
     summary: Summary | None = None
     """If the trace was compacted, the line with the totals of its removed beginning; else None."""
     resumes: int = 0
     ended: Ended | None = None
-    began: float | None = None
-    """When the first iteration began, even if a resume has undone it."""
-
-    @property
-    def aggregation(self) -> dict[str, Any]:
-        """`spec.aggregation` of the job's manifest, as the trace's header has recorded it."""
-        return dict(self.header.manifest.get("spec", {}).get("aggregation", {}))
-
-    @property
-    def wall_seconds(self) -> float:
-        """The time from the start of the first iteration to the last parameter update; 0 without any."""
-        return self.iterations[-1].at - (self.began or 0.0) if self.iterations else 0.0
 
     @classmethod
     def read(cls, lines: Iterable[Line]) -> "History":
@@ -131,8 +117,6 @@ class History:
         history = cls(header)
         rollbacks = RollbackFilter(resumed)
         for line in rest:
-            if history.began is None and isinstance(line, Iteration):
-                history.began = line.at - line.seconds
             if rollbacks.accept(line):
                 history._take(line)
         return history
@@ -145,8 +129,6 @@ class History:
                 self.iterations.append(line)
             case Evaluation():
                 self.evaluations.append(line)
-            case Resized():
-                self.resized.append(line)
             case Regrouped():
                 self.regrouped.append(line)
             case LeftOut() | Unsaved() | Noticed():
@@ -156,13 +138,9 @@ class History:
             case Summary():
                 self.summary = line
                 self.resumes = line.sums.get("resumes", 0)
-                self.began = line.sums.get("began")
                 self.iterations = []
                 self.gradients = []
                 self.evaluations = []
-                self.resized = []
                 self.noted = []
             case Ended():
                 self.ended = line
-            case _:
-                pass

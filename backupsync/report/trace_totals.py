@@ -4,15 +4,16 @@ They are stored in the trace's `summary` line, so new fields need defaults.
 """
 
 from collections.abc import Sequence
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 import msgspec
 from msgspec import Struct, field
 
 from backupsync.analysis.gradient_noise import NoiseMeter
-from backupsync.report.stats import Curve, Histogram, Point, averaged, downsample, newest, until
+from backupsync.report.stats import Curve, Histogram, Point, averaged, downsample, newest
 from backupsync.trace import Gradient, Summary, TraceError
 
+_Sums = TypeVar("_Sums")
 _KEPT_POINTS = 500
 """The most points of each metrics curve that are kept when a trace is compacted. A report has as many."""
 _KEPT_CHANGES = 1000
@@ -154,12 +155,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     @classmethod
     def load(cls, line: Summary) -> Self:
         """Restore the totals from a compacted trace's `summary` line. Raises TraceError if it is invalid."""
-        try:
-            return msgspec.convert(line.sums, cls, strict=False, str_keys=True)
-        except msgspec.ValidationError as error:
-            raise TraceError(
-                f"the trace file's summary of the iterations up to {line.iteration} cannot be read: {error}"
-            ) from error
+        return read_sums(line, line.sums, cls)
 
     def inherit(self, updates: int, examples: int, batches: int) -> None:
         """Begin the totals of a branch where its source has left off."""
@@ -178,7 +174,7 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
         if self.evaluations.points and self.evaluations.points[-1].iteration > iteration:
             self.evaluated = {}
         for series in (self.curve, self.logged, self.evaluations):
-            series.points = until(series.points, iteration)
+            series.points = [point for point in series.points if point.iteration <= iteration]
         for counts in (self.outcomes, *(rank.outcomes for rank in self.ranks.values())):
             for name, count in counts.items():
                 counts[name] = round(count * share)
@@ -191,3 +187,13 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
         ranks = self.ranks.values()
         compute = [histogram for rank in ranks for histogram in (rank.whole, rank.uncensored)]
         return [self.seconds, *self.arrivals, *compute]
+
+
+def read_sums(line: Summary, sums: object, kind: type[_Sums]) -> _Sums:
+    """Convert all or some of the `sums` in a `summary` line. Raises TraceError if they are invalid."""
+    try:
+        return msgspec.convert(sums, kind, strict=False, str_keys=True)
+    except msgspec.ValidationError as error:
+        raise TraceError(
+            f"the trace file's summary of the iterations up to {line.iteration} cannot be read: {error}"
+        ) from error

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from backupsync.report import EvaluationPoint
+from backupsync.report.model import EvaluationPoint
 
 needs_gymnasium = pytest.mark.skipif(not find_spec("gymnasium"), reason="the extra `models` is not installed")
 

@@ -19,7 +19,8 @@ from matplotlib.text import Text
 from msgspec.structs import replace
 
 from backupsync.errors import BackupSyncError
-from backupsync.report import CurvePoint, EvaluationPoint, LoggedPoint, Report
+from backupsync.report import Report
+from backupsync.report.model import CurvePoint, EvaluationPoint, LoggedPoint
 from backupsync.runtime.logs import printable_lines
 from backupsync_client.plotting import report_panels
 from backupsync_client.plotting.report_panels import metric_panel

@@ -11,7 +11,8 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
-from backupsync.report import EvaluationPoint, LoggedPoint, Report, WorkerReport
+from backupsync.report import Report
+from backupsync.report.model import EvaluationPoint, LoggedPoint, WorkerReport
 from backupsync.runtime.formatting import percent
 from backupsync.runtime.logs import printable
 from backupsync_client import formatting

@@ -67,7 +67,7 @@ GOOD = (2, {"loss": 0.1, "accuracy": 0.9})
 )
 def test_an_outdated_evaluation_is_no_result_and_no_training_value_takes_its_name(later, outcome):
     report = report_of(GOOD, *later, outcome=outcome)
-    assert report.final == report.steady == {}
+    assert report.final == {}
     result = Result.of_report(report)
     assert result.metrics == {"loss": 1.0, "accuracy": 0.5}
     assert result.missing == ("evaluation/loss", "evaluation/accuracy")

@@ -207,19 +207,3 @@ def test_a_bias_of_dropped_batches_shows_within_iterations():
     dropped, accepted = report.batches["dropped"], report.batches["accepted"]
     assert (dropped.count, dropped.examples_mean, dropped.loss_mean) == (3, 4.0, 2.25)
     assert (accepted.count, accepted.examples_mean, accepted.loss_mean) == (2, 8.0, 1.5)
-
-
-def test_time_to_a_metric_depends_on_its_direction():
-    lines = [header()]
-    for i, (accuracy, loss) in enumerate([(0.5, 2.0), (0.96, 0.4), (0.9, 0.2)]):
-        metrics = {"accuracy": accuracy, "test/loss": loss, "valid_loss": loss}
-        lines += [update(i, at=i + 1.0, loss=loss * 2)]
-        lines += [Evaluation(at=i + 1.5, iteration=i + 1, rank=0, metrics=metrics)]
-    report = from_trace(lines)
-    assert report.time_to("accuracy", 0.95) == 2.0
-    assert report.time_to("accuracy", 0.99) is None
-    assert report.time_to("test/loss", 0.4) == report.time_to("valid_loss", 0.4) == 2.0
-    assert report.time_to("loss", 0.5) == 3.0, (
-        "without an evaluation of it, the training curve should be used"
-    )
-    assert report.time_to("f1", 0.1) is None

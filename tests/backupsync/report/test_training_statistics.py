@@ -39,7 +39,6 @@ def test_logged_metrics_form_a_series():
     points = [(p.wall_seconds, p.iteration, p.examples, p.metrics) for p in report.logged]
     assert points == [(2.0, 2, 32, {"error": 0.5}), (4.0, 3, 48, {"error": 0.25, "k": 3})]
     assert report.final == {"error": 0.25, "k": 3}
-    assert report.time_to("error", 0.3) == 4.0
 
 
 def test_a_long_series_is_downsampled_to_means():

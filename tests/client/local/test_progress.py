@@ -27,7 +27,8 @@ from backupsync.planner.lifecycle.types.time_account import TimeAccount
 from backupsync.planner.stragglers import RankRecord, StragglerHistory
 from backupsync.protocol.control_api import AggregatorStatus, MemberStatus, ShardStatus
 from backupsync.reasons import Remark
-from backupsync.report import RedistributionReport, read_report
+from backupsync.report import read_report
+from backupsync.report.model import RedistributionReport
 from backupsync.spec import parse_manifest
 from backupsync_client import display
 from backupsync_client.explain import detail_lines

@@ -6,14 +6,14 @@ from matplotlib.colors import to_hex
 from message_facts import mentions
 
 from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
-from backupsync.report import (
+from backupsync.report import Report
+from backupsync.report.model import (
     Arrival,
     CurvePoint,
     EvaluationPoint,
     LoggedPoint,
     Quantiles,
     RedistributionReport,
-    Report,
     WorkerReport,
 )
 from backupsync_client.cli.commands.plot import disambiguate_names

@@ -14,8 +14,9 @@ from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL
 from backupsync.ddp.totals import describe_saving
 from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.reasons import Remark
-from backupsync.report import Report, WorkerReport
+from backupsync.report import Report
 from backupsync.report.comparison import RECENT_LOSS, Result
+from backupsync.report.model import WorkerReport
 from backupsync.runtime.file_status import exists
 from backupsync.runtime.formatting import format_count, name_workers, percent
 from backupsync.spec import BackupSyncJob
