@@ -18,7 +18,6 @@ class InjectedStep(NamedTuple):
     """The total of the pauses that injection rules add to the step. `seconds` already includes it."""
     resource: Resource
     kill: bool
-    """Whether the worker must kill itself in this step, to simulate a crash."""
 
     @property
     def hog(self) -> bool:

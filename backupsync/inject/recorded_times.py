@@ -139,8 +139,6 @@ def plain_number(number: str, mark: str) -> str:
 
 
 class _Unusable(Exception):  # noqa: N818 -- becomes a problem of the file
-    """Raised if a file of recorded step times cannot be read row by row."""
-
     def __init__(self, *parts: str) -> None:
         super().__init__(*parts)
         self.where, self.value, self.why = parts
@@ -227,7 +225,6 @@ def _jsonl(text: str) -> Iterator[tuple[int, Any]]:
 
 
 def _add_row(row: Any, times: _Rows) -> Iterator[tuple[str, str]]:
-    """Add a row to the step `times` of its rank, and yield (value, what is wrong) for each problem."""
     if not isinstance(row, dict):
         yield repr(row)[:60], f"must be an object with {', '.join(COLUMNS)}"
         return

@@ -193,7 +193,6 @@ class CombinedOptimizer:
         self.param_groups = groups
         self.state = _States(parts)
         self.optimizers = [part.optimizer for part in parts]
-        """The optimizers that have a tensor."""
         self._parts = parts
 
     def step(self) -> None:

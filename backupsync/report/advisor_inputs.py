@@ -21,7 +21,6 @@ from backupsync.trace import Gradient, Header, Iteration, Line, Resized, Resumed
 _MIN_ITERATIONS: Final = 30
 """After this many iterations, a worker that has never finished a step is taken to need all their time."""
 _KEPT_STEP_TIMES: Final = 1000
-"""How many of each rank's latest step times are taken from a trace."""
 
 
 class StepStats(Struct, frozen=True, kw_only=True):
@@ -57,7 +56,6 @@ class StepStatsCollector:
         self._censored: dict[int, deque[float]] = {}
         """By rank, the times of steps that would have been abandoned if late."""
         self._open_arrivals: list[float] = []
-        """The arrival times of the current iteration's accepted gradients."""
         self._longest_seconds = 0.0
         self._is_warm = False
         """Whether the first iteration, which includes start-up time, is over."""
@@ -182,7 +180,7 @@ class TraceStats(NamedTuple):
     """The gradient noise scale over the whole run, in mini-batches; None if it was never sampled."""
     traffic: Traffic | None = None
     """As the latest aggregator recorded it; None in the trace of an older version."""
-    computing: StepStats | None = None
+    without_transfers: StepStats | None = None
     """The statistics as if transfers took no time, to predict another network or number of shards."""
     balancing: Estimate | None = None
     """What `minBatchSize` would save; None unless the job's report recommends it."""
@@ -232,7 +230,7 @@ def read_trace_stats(lines: Iterable[Line], source: str, newest: BackupSyncJob |
         job = newest.model_copy(update={"spec": newest.spec.model_copy(update={"training": training})})
     stats = collector.stats()
     noise = mean_noise_scale(samples)
-    counters = accumulator.account
+    counters = accumulator.counters
     option = server_option(job.model_dump(mode="json", by_alias=True), header.batches_per_epoch)
     balancing = counters.steps.estimate(counters.waiting.breakdown(), option)
     if header.virtual is True or not stats.working_seconds:  # virtual time does not measure communication

@@ -95,17 +95,19 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
     report = _report(accumulator, sums, name)
     if accumulator.retired is not None:
         return accumulator.retired.complete(report, sums)
-    return _for_ddp(report, accumulator.account) if RunContext.of(accumulator.header.manifest).ddp else report
+    return (
+        _for_ddp(report, accumulator.counters) if RunContext.of(accumulator.header.manifest).ddp else report
+    )
 
 
 def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     header = accumulator.header
     ended = accumulator.ended
-    account = accumulator.account
+    counters = accumulator.counters
     aggregation: dict[str, Any] = header.manifest.get("spec", {}).get("aggregation", {})
     mode = str(aggregation.get("mode", "BackupSync"))
     batches_per_epoch = sums.batches_per_epoch or header.batches_per_epoch
-    has_other_sizes = account.missing_batches > 0 or sums.redistributed > 0
+    has_other_sizes = counters.missing_batches > 0 or sums.redistributed > 0
     has_ideal_times = mode != "Async" and not has_other_sizes and (aggregation.get("localSteps") or 1) <= 1
     statistics = ideal_step_times(header, sums) if has_ideal_times else []
     ideal = Histogram(values=[ideal_times[n - 1] for n, ideal_times in statistics])
@@ -117,8 +119,8 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     decided = sum(sums.outcomes.values())
     inherited_batches = sums.inherited_batches or 0
     handed_out = sums.highest + 1 - sums.unfinished - inherited_batches
-    applied = sums.accepted - account.missing_batches + account.regrouped_batches
-    if unreadable := account.examples_left_out:
+    applied = sums.accepted - counters.missing_batches + counters.regrouped_batches
+    if unreadable := counters.examples_left_out:
         applied -= unreadable / (
             header.manifest["spec"]["training"]["batchSize"] * (aggregation.get("localSteps") or 1)
         )
@@ -127,10 +129,10 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         [count / batches_per_epoch for count in sums.passes] if batches_per_epoch and not unreadable else []
     )
     doubts = (reasons.DATA_DIFFERS, *(_INEXACT_DATA_SHARDS if sums.data_shard_examples else ()))
-    has_doubts = any(reason in account.noticed for reason in doubts)
+    has_doubts = any(reason in counters.noticed for reason in doubts)
     has_failed_on_data = ended is not None and ended.reason == reasons.WRONG_DATA
     knows_start = sums.inherited_batches is not None
-    knows_coverage = knows_start and not (has_doubts or has_failed_on_data or account.has_own_data)
+    knows_coverage = knows_start and not (has_doubts or has_failed_on_data or counters.has_own_data)
     required, backups = _initial_size(aggregation)
     final_size = sums.sizes[-1][1:] if sums.sizes else (required, backups)
     return Report(
@@ -145,7 +147,8 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         else UNSET,
         iteration_seconds=sums.seconds.summary(),
         iteration_quantiles=sums.seconds.quantiles(_PERCENTS),
-        time_breakdown=account.breakdown(header.manifest, batches_per_epoch, is_first_manifest=True) or UNSET,
+        time_breakdown=counters.breakdown(header.manifest, batches_per_epoch, is_first_manifest=True)
+        or UNSET,
         ideal_seconds=ideal.summary(),
         ideal_quantiles=ideal.quantiles(_PERCENTS),
         redistribution=_redistribution(sums) or UNSET,
@@ -155,7 +158,7 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         wall_seconds=wall_seconds,
         final=_final(sums, succeeded=ended is not None and ended.outcome == "Succeeded"),
         workers=[
-            _worker(rank, totals, account.batch_size(rank)) for rank, totals in sorted(sums.ranks.items())
+            _worker(rank, totals, counters.batch_size(rank)) for rank, totals in sorted(sums.ranks.items())
         ],
         dropped_ratio=sums.batches.get("dropped", BatchTotals()).count / decided if decided else 0.0,
         coverage=coverage if knows_coverage else None,
@@ -305,4 +308,4 @@ def _remarks(accumulator: Accumulator, batches_per_epoch: int | None) -> tuple[R
         over=ended is not None and ended.outcome != "Suspended",
         stopped=ended is not None and ended.outcome == "Suspended",
     )
-    return warnings_for(accumulator.account, context)
+    return warnings_for(accumulator.counters, context)

@@ -193,7 +193,6 @@ def _script_options(argv: Sequence[str]) -> dict[str, Any]:
 
 
 def _settings(spec: Mapping[str, Any]) -> dict[str, Any]:
-    """Flatten a manifest's `spec` into its values by dotted path."""
     fields = dict(_leaves(spec, "spec"))
     if fields.get("spec.program.ddp") or is_retired({"spec": spec}):
         options = _script_options(fields.pop("spec.program.argv", None) or ())

@@ -18,7 +18,6 @@ _BUCKET_WIDTH: Final = math.log(1.01)
 _MIN_SECONDS: Final = 1e-9
 """A histogram counts all durations below this many seconds in its lowest bucket."""
 MAX_CURVE_POINTS: Final = 8192
-"""The number of points above which a curve is downsampled."""
 
 
 def quantile(ascending: Sequence[float], q: float) -> float:
@@ -98,7 +97,6 @@ class Histogram(Struct, omit_defaults=True):
         return Quantiles(p50, p90, p99, average)
 
     def _in_buckets(self, shares: Sequence[float]) -> Iterator[float]:
-        """Yield the quantiles at the ascending fractions `shares`, by interpolating within buckets."""
         buckets = sorted(self.buckets)
         cumulative = list(accumulate(self.buckets[bucket] for bucket in buckets))
         index = 0

@@ -14,7 +14,6 @@ class MetricSample(NamedTuple):
     kind: str
     """`train` (loss, learning rate and gradient norm), `logged` (by the program) or `evaluation`."""
     iteration: int
-    """The number of updates that the job had applied when these metrics were recorded."""
     seconds: float
     """Seconds since the job first started."""
     examples: int | None

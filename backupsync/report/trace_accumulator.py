@@ -33,9 +33,9 @@ from backupsync.trace import (
     Waiting,
 )
 
-UNSEEN: Final = frozenset({"abandoned", "ended", "not-live"})
+INCOMPLETE_REASONS: Final = frozenset({"abandoned", "ended", "not-live"})
 """The drop reasons of gradients that never arrived in full, and so have no size, loss or time."""
-LOOK_BACK: Final = 256
+LATE_ITERATIONS: Final = 256
 """For how many iterations a late gradient is still expected, before the arrivals are added up."""
 _REMEMBERED_TICKETS: Final = 100_000
 """The most tickets with an outcome that are remembered, to bound memory."""
@@ -54,7 +54,7 @@ class Arrivals:
     def add(self, gradients: list[Gradient]) -> None:
         """Buffer the gradients that arrived in full, were not refused, and belong to an open iteration."""
         for gradient in gradients:
-            is_complete = gradient.outcome != "refused" and gradient.reason not in UNSEEN
+            is_complete = gradient.outcome != "refused" and gradient.reason not in INCOMPLETE_REASONS
             if is_complete and gradient.iteration > self.closed:
                 self._open[gradient.iteration].append(gradient)
 
@@ -177,7 +177,7 @@ class Accumulator:
     def __init__(self, header: Header, resumed: Sequence[int]) -> None:
         self.header = header
         self.ended: Ended | None = None
-        self.account = RunCounters()
+        self.counters = RunCounters()
         self._filter = RollbackFilter(resumed)
         self._sums = Totals()
         self._gradients: list[Gradient] = []
@@ -200,9 +200,9 @@ class Accumulator:
         kind = type(line)
         if self._sums.began is None and isinstance(line, Iteration):
             self._sums.began = line.at - line.seconds
-        if (kind is Resumed or self._filter.edge != math.inf) and not self._filter.accept(line):
+        if (kind is Resumed or self._filter.rollback_from != math.inf) and not self._filter.accept(line):
             return
-        self.account.take(line)
+        self.counters.take(line)
         if self.retired is not None:
             self.retired.take(line)
         if isinstance(line, Gradient):
@@ -223,7 +223,7 @@ class Accumulator:
         self._flush()
         self._arrivals.close(math.inf, self._sums)
         self._tickets.end(self._sums)
-        self._sums.account = self.account.dump()
+        self._sums.account = self.counters.dump()
         return self._sums
 
     def _take_rare(self, line: Line) -> None:
@@ -252,7 +252,7 @@ class Accumulator:
             case Summary():  # it replaces all earlier lines
                 self._sums = Totals.load(line)
                 self._arrivals = Arrivals(line.iteration - 1)
-                self.account = RunCounters.load(self._sums.account)
+                self.counters = RunCounters.load(self._sums.account)
             case Ended():
                 self.ended = line
 
@@ -273,7 +273,7 @@ class Accumulator:
         if updates := self._updates:
             self._updates = []
             self._count_updates(updates)
-            self._arrivals.close(updates[-1].iteration - LOOK_BACK, self._sums)
+            self._arrivals.close(updates[-1].iteration - LATE_ITERATIONS, self._sums)
 
     def _count_gradients(self, gradients: list[Gradient]) -> None:
         groups: dict[tuple[int, int, str, str | None], list[Gradient]] = defaultdict(list)
@@ -290,13 +290,12 @@ class Accumulator:
                 rank.attempts.append((group[0].iteration, attempt))
             batches = sums.batches.setdefault(outcome, BatchTotals())
             batches.count += count
-            if reason not in UNSEEN:
+            if reason not in INCOMPLETE_REASONS:
                 batches.examples.add([gradient.examples for gradient in group if gradient.examples])
                 batches.loss.add([gradient.loss for gradient in group if gradient.loss is not None])
                 rank.take(group)
 
     def _count_data_shards(self, gradients: list[Gradient]) -> None:
-        """Add the examples of the accepted gradients to the count of each data shard of a stream."""
         for gradient in gradients:
             if not gradient.data_shards or gradient.outcome != "accepted":
                 continue

@@ -37,20 +37,24 @@ def applied_in(gradient: Gradient) -> int:
     return gradient.iteration if gradient.applied_at is None else gradient.applied_at
 
 
-def _stays_left_out(line: LeftOut, edge: float) -> bool:
-    """Whether a mini-batch stays skipped after a resume from `edge`. Later ones are retried, unless short."""
-    return line.iteration <= edge if line.error.startswith(SHORT_BATCH) else line.iteration < edge
+def _stays_left_out(line: LeftOut, rollback_from: float) -> bool:
+    """Whether a mini-batch stays skipped after a resume. Later ones are retried, unless they are short."""
+    return (
+        line.iteration <= rollback_from
+        if line.error.startswith(SHORT_BATCH)
+        else line.iteration < rollback_from
+    )
 
 
 _IS_VALID: dict[type, _Validity] = {
-    Gradient: lambda line, edge: applied_in(line) < edge,
-    Iteration: lambda line, edge: line.iteration < edge,
-    Evaluation: lambda line, edge: line.iteration <= edge,
-    Waiting: lambda line, edge: line.iteration <= edge,
-    Resized: lambda line, edge: line.iteration < edge,
-    Regrouped: lambda line, edge: line.iteration < edge,
+    Gradient: lambda line, rollback_from: applied_in(line) < rollback_from,
+    Iteration: lambda line, rollback_from: line.iteration < rollback_from,
+    Evaluation: lambda line, rollback_from: line.iteration <= rollback_from,
+    Waiting: lambda line, rollback_from: line.iteration <= rollback_from,
+    Resized: lambda line, rollback_from: line.iteration < rollback_from,
+    Regrouped: lambda line, rollback_from: line.iteration < rollback_from,
     LeftOut: _stays_left_out,
-    Ended: lambda _, edge: edge == math.inf,
+    Ended: lambda _, rollback_from: rollback_from == math.inf,
 }
 """Whether a line of each type survives a resume from a given iteration. Other types always do."""
 
@@ -61,7 +65,7 @@ def resumes_of(lines: Iterable[Line]) -> tuple[Iterable[Line], list[int]]:
     A file is read twice, so that it need not be held in memory. Raises TraceError.
     """
     if isinstance(lines, TraceReader):
-        return lines.twice()
+        return lines.with_resumes()
     lines = list(lines)
     return lines, [line.iteration for line in lines if isinstance(line, Resumed)]
 
@@ -82,17 +86,17 @@ class RollbackFilter:
     """Identifies the trace lines that were undone by resumes from the iterations `resumed`."""
 
     def __init__(self, resumed: Sequence[int]) -> None:
-        self._edges: list[float] = list(accumulate(reversed(resumed), min, initial=math.inf))
-        self.edge = self._edges.pop()
+        self._later_rollbacks: list[float] = list(accumulate(reversed(resumed), min, initial=math.inf))
+        self.rollback_from = self._later_rollbacks.pop()
         """The lowest iteration from which the job resumes later. Lines from there on were rolled back."""
 
     def accept(self, line: Line) -> bool:
         """Take the trace's next line, and return False if a later resume from a checkpoint has undone it."""
         if isinstance(line, Resumed):
-            self.edge = self._edges.pop() if self._edges else math.inf
+            self.rollback_from = self._later_rollbacks.pop() if self._later_rollbacks else math.inf
             return True
-        check = None if self.edge == math.inf else _IS_VALID.get(type(line))
-        return check is None or check(line, self.edge)
+        check = None if self.rollback_from == math.inf else _IS_VALID.get(type(line))
+        return check is None or check(line, self.rollback_from)
 
 
 @dataclass

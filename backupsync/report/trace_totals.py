@@ -87,7 +87,6 @@ class Totals(Struct, kw_only=True, omit_defaults=True):
     redistributed: int = 0
     """The number of iterations in which live workers computed the mini-batches of missing ones."""
     redistributed_seconds: float = 0.0
-    """The total time of the iterations in which live workers computed the mini-batches of missing ones."""
     loss: float | None = None
     last_logged: dict[str, float] = field(default_factory=dict, name="said")
     noise: NoiseMeter = field(default_factory=NoiseMeter)

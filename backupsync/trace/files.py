@@ -72,7 +72,7 @@ class TraceReader(Iterator[Line]):
     def __next__(self) -> Line:
         return next(self._lines)
 
-    def twice(self) -> tuple[Iterator[Line], list[int]]:
+    def with_resumes(self) -> tuple[Iterator[Line], list[int]]:
         """Return the lines, and the resumes' iterations from an earlier scan. Raises TraceError."""
         next(self._blocks(), None)  # refuses a file that is no trace before all of it is scanned
         try:
@@ -153,7 +153,6 @@ def decode(raw: bytes) -> Line:
 
 
 def _decoded(block: bytes, path: Path, number: int) -> list[Line]:
-    """Parse a block of the trace file `path` that starts at line `number`. Raises TraceError."""
     if b'"header"' not in block:
         with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             lines = _decoder.decode_lines(block)

@@ -21,10 +21,8 @@ from backupsync_client.job_types import Condition, Decision, Event, Job
 from backupsync_client.overview import Answer, answer_for, overview
 from backupsync_client.relevance import SLOW_VERDICTS, is_normal
 
-_WARNINGS: Final = 8
-"""How many of a job's latest distinct warning events `backupsync explain` shows."""
-_DECISIONS: Final = 8
-"""How many of the operator's latest decisions about a job `backupsync explain --all` shows."""
+_MAX_WARNINGS_SHOWN: Final = 8
+_MAX_DECISIONS_SHOWN: Final = 8
 _START_PROBLEMS: Final = frozenset(entry.reason for entry in groups.PODS.entries)
 _RECENT: Final = timedelta(minutes=10)
 """The age at which an event from before the last change of Ready is hidden, except with `--all`."""
@@ -56,7 +54,6 @@ def detail_lines(details: JobDetails) -> list[str]:
 
 
 def _lines_beyond(answer: Answer, details: JobDetails) -> list[str]:
-    """Return the current problems that the overview's `answer` omits."""
     job = details.job
     breakdown = details.breakdown
     findings = breakdown.findings if breakdown is not None else ()
@@ -209,7 +206,7 @@ def _decisions(job: Job, lines: Sequence[str], events: Sequence[Event]) -> list[
         for decision in job.decisions
         if not decision.text.endswith(messages) and not any(line.endswith(decision.text) for line in lines)
     ]
-    return decisions[-_DECISIONS:]
+    return decisions[-_MAX_DECISIONS_SHOWN:]
 
 
 def _is_duplicate(event: Event, lines: Sequence[str]) -> bool:
@@ -232,7 +229,7 @@ def explain_events(events: Sequence[Event]) -> Iterator[str]:
     by_message: dict[tuple[str, str], list[Event]] = {}
     for event in warnings:
         by_message.setdefault((event.reason, event.message), []).append(event)
-    for (reason, message), repeats in list(by_message.items())[-_WARNINGS:]:
+    for (reason, message), repeats in list(by_message.items())[-_MAX_WARNINGS_SHOWN:]:
         count = sum(event.count for event in repeats)
         count_text = f" ({count}×)" if count > 1 else ""
         about = first_and_count(list(dict.fromkeys(event.object for event in repeats)))
@@ -261,7 +258,6 @@ def _histories(job: Job) -> Iterator[str]:
 
 
 def _history(who: str, replica: Member | Shard, counted: int = 0) -> Iterator[str]:
-    """Yield a line with a replica's crashes, of which `counted` count toward `backoffLimit`."""
     counts = {
         format_count(replica.crashes_total, "crash"): replica.crashes_total,
         f"{counted} counted toward backoffLimit": counted,

@@ -19,7 +19,6 @@ AGGREGATOR_SILENT_TEXT: Final = "the aggregator is not responding"
 _MIN_SHOWN_SECONDS = 1.0
 """The least lost or saved time that a job's summary mentions. Anything shorter would be printed as 0:00."""
 _MAX_METRICS = 8
-"""The most training or evaluation metrics that are printed in one line; the rest become "and 3 more"."""
 _MIN_REPEATED_LENGTH = 60
 """A shorter common ending is quicker to read again than to look up after "as above"."""
 _WORD = re.compile(r" *(?:`[^`]*`|[^ ])+")

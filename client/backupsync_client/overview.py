@@ -186,7 +186,6 @@ def _ended(details: JobDetails) -> Answer | None:
 
 
 def _how_to_get_results(job: Job, succeeded: Condition) -> str:
-    """Say how to fetch the results of a job that has succeeded, naming its best model first if it has one."""
     if job.script_saves:
         return "the results are the files that its script has saved"
     if job.progress is not None and (best := job.progress.best):
@@ -226,7 +225,6 @@ def _succeeded(details: JobDetails, succeeded: Condition) -> Answer:
 
 
 def _describe_hidden(finding: Finding) -> str:
-    """Describe a slowdown that has cost the job more work than time, as behind a backup worker."""
     waiting = "the job did not wait for that"
     if finding.ratio:
         waiting = f"the job waited for that for only {finding_percent(finding.ratio)} of its time"

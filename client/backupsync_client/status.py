@@ -148,7 +148,6 @@ def _worker_rows(details: JobDetails, rows: int) -> list[WorkerRow]:
 
 
 def _process_rows(status: AggregatorStatus, stragglers: set[int]) -> list[WorkerRow]:
-    """Return the rows of a local job's workers by rank, with the `stragglers` marked as slow."""
     slow_workers = status.time_breakdown.slow_workers if status.time_breakdown else ()
     slow_by_attempt = {(worker.rank, worker.attempt): worker for worker in slow_workers}
     rows = []
@@ -213,6 +212,5 @@ def _aggregator(job: Job) -> Text:
 
 
 def _has_pod_or_history(member: Member | Shard) -> bool:
-    """Whether a rank or a shard has a pod or a failure history."""
     has_failed = any(getattr(member, name, 0) for name in _COUNTERS)
     return has_failed or member.slow or member.phase not in ("", "Absent")

@@ -57,9 +57,9 @@ _LASTING_REASONS: Final = (reasons.COPIES_ON_ONE_NODE, reasons.NOT_CONFIGURED)
 """Even a healthy job keeps these, on a small cluster or without Prometheus, so they get one line."""
 _LASTING_MESSAGE_LENGTH: Final = 40
 """Such a message then fits beside its condition in 80 columns."""
-_NARROW: Final = 80
+_NARROW_COLUMNS: Final = 80
 """With fewer columns, a condition's message goes below it, and "time lost" is omitted."""
-_WIDE: Final = 110
+_WIDE_COLUMNS: Final = 110
 """The terminal width from which a local job's worker table has room for the column "time lost"."""
 
 
@@ -77,7 +77,6 @@ class _ReplicaRow(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, replica: object) -> Self:
-        """Build a table row from a worker's or shard's status, by copying the matching attributes."""
         return msgspec.convert(replica, cls, from_attributes=True)
 
 
@@ -130,7 +129,7 @@ def _columns(width: int, *, active: bool) -> tuple[_Column[WorkerRow], ...]:
         return _is_process(row) and active  # a stopped job's last activity is irrelevant
 
     def shows_loss(row: WorkerRow) -> bool:
-        return bool(row.lost_seconds) and width >= (_WIDE if _is_process(row) else _NARROW)
+        return bool(row.lost_seconds) and width >= (_WIDE_COLUMNS if _is_process(row) else _NARROW_COLUMNS)
 
     return (
         _Column("worker", lambda row: str(row.rank)),
@@ -415,7 +414,6 @@ class WrappedFields:
         self._parts.append(Text.assemble((f"{printable(name)} ", "dim"), (printable(value), style)))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[Text]:
-        """Yield the labelled values as lines that fit the console's width."""
         line = Text(overflow="fold")
         free = 0
         for part in self._parts:
@@ -451,9 +449,8 @@ class ConditionLines:
         return not is_normal(condition, is_local=self.is_local)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
-        """Yield the conditions as a table, or as lines on a narrow terminal."""
         rows = [_cells(condition) for condition in self.conditions if self._is_shown(condition)]
-        if options.max_width < _NARROW:
+        if options.max_width < _NARROW_COLUMNS:
             for head, reason, message in rows:
                 yield Text("  ").join((head, reason))
                 if message:

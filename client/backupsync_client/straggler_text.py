@@ -35,9 +35,7 @@ STRAGGLER_EVENTS: Final = (
     reasons.SHARD_SLOW,
     reasons.SHARD_BUDGET_EXHAUSTED,
 )
-"""Reasons of the events that concern stragglers."""
 EVENTS_SHOWN: Final = 12
-"""The maximum number of events about stragglers that `backupsync explain` shows."""
 
 
 def describe_break_even(settings: StragglerSpec, total: int, price: float, *, paused: bool) -> Iterator[str]:

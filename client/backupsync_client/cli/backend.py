@@ -25,8 +25,7 @@ class CommandResult(Struct, frozen=True, kw_only=True):
     """What `-o json` prints."""
     note: str = ""
     """A message that is printed to stderr along with the text output, such as "no jobs". Empty for none."""
-    code: int = 0
-    """The exit code."""
+    exit_code: int = 0
 
 
 class LogOptions(NamedTuple):

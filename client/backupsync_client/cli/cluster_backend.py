@@ -117,7 +117,7 @@ class ClusterBackend(NamedTuple):
         if unattended_warning:
             parts.append(Text(unattended_warning, style="yellow"))
         failed = follow and current.state != "Succeeded"
-        return CommandResult(text=Group(*parts), data=current, code=ENDED if failed else 0)
+        return CommandResult(text=Group(*parts), data=current, exit_code=ENDED if failed else 0)
 
     def events(self, job: str) -> CommandResult:
         """List the Kubernetes events of a job, its pods and its PersistentVolumeClaim."""
@@ -206,7 +206,7 @@ class ClusterBackend(NamedTuple):
         loses_work = changed.ddp and not changed.resumes and changed.state == "Running"
         refusal = why_not_suspended(on_cluster=True) if loses_work else ""
         message = describe_suspension(job, self.flags, before=before, wanted=wanted, refusal=refusal)
-        return structs.replace(_changed(changed, message), code=1 if wanted and refusal else 0)
+        return structs.replace(_changed(changed, message), exit_code=1 if wanted and refusal else 0)
 
     def delete(self, job: str, choice: DeleteOptions) -> CommandResult:
         """Delete the job, and return a result that says where any checkpoints remain."""

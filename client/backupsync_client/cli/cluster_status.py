@@ -31,9 +31,7 @@ from backupsync_client.formatting import (
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Event, Job
 from backupsync_client.status import MAX_ROWS, render_status
-from backupsync_client.status_view import (
-    PHASE_STYLES,
-)
+from backupsync_client.status_view import PHASE_STYLES
 
 ENDED: Final = 1
 """The exit code if a job has failed, or can no longer reach the state that the command waits for."""
@@ -166,7 +164,6 @@ class _EventFeed:
 
 
 def _is_relevant(event: Event) -> bool:
-    """Whether to show an event while following a job: it is about the job itself, or is a warning."""
     # Probes normally fail while a pod starts, and once while it exits.
     if event.reason == "Unhealthy" and (event.message.startswith("Startup probe") or event.count < 2):
         return False

@@ -55,7 +55,6 @@ class JobSource(NamedTuple):
     argv: list[str]
     changes: Overrides
     is_module: bool = False
-    """Whether `file` holds the name of a Python module to run (`-m`), rather than a path."""
     env: Sequence[str] = ()
     """The environment variables given with `--env`, each as NAME=VALUE or as NAME alone."""
 

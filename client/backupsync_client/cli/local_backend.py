@@ -105,12 +105,10 @@ def _attempt_of(worker_log: Path) -> int:
 
 
 def _indexes_with_logs(directory: JobDirectory, role: Role) -> list[int]:
-    """Return the ranks of the workers, or the indexes of the shards, that have a log."""
     return sorted({int(path.name.split("-")[1]) for path in directory.logs.glob(f"{role}-*.log")})
 
 
 def _latest_logs(directory: JobDirectory) -> list[Path]:
-    """Return the latest log file of each of a local job's processes, such as the aggregator and workers."""
     single_roles: tuple[Role, ...] = ("aggregator", RETIRED_ROLE)
     indexed_roles: tuple[Role, ...] = ("shard", "worker")
     logs = [
@@ -122,7 +120,6 @@ def _latest_logs(directory: JobDirectory) -> list[Path]:
 
 
 def _print_one(directory: JobDirectory, path: Path, follow: bool) -> None:
-    """Print a log. With `follow`, keep printing until the job stops."""
     with path.open("r", encoding="utf-8", errors="replace") as file:
         while True:
             text = file.read(_LOG_PIECE_BYTES)
@@ -135,7 +132,6 @@ def _print_one(directory: JobDirectory, path: Path, follow: bool) -> None:
 
 
 def _print_all(directory: JobDirectory, follow: bool) -> None:
-    """Print the latest log of every process, prefixing each line with its source."""
     offsets: dict[Path, int] = {}
     while True:
         is_running = directory.lock.holder() is not None
@@ -357,7 +353,7 @@ class LocalBackend(Struct, frozen=True):
         loses_work = not can_resume(changed.spec) and directory.read_status().phase == "Running"
         refusal = why_not_suspended(on_cluster=False) if loses_work else ""
         message = describe_suspension(job, self.flags, before=before, wanted=wanted, refusal=refusal)
-        return structs.replace(_changed(changed, message), code=1 if wanted and refusal else 0)
+        return structs.replace(_changed(changed, message), exit_code=1 if wanted and refusal else 0)
 
     def delete(self, job: str, choice: DeleteOptions) -> CommandResult:
         """Delete a stopped job. That is immediate, and a local checkpoint directory holds only one run."""

@@ -14,7 +14,6 @@ from backupsync.spec.overrides import Override, Overrides
 from backupsync_client.console import print_text
 
 PANEL: Final = "Backend options"
-"""Help panel of the options that select local jobs or a cluster."""
 backend_option: Final = partial(typer.Option, rich_help_panel=PANEL)
 _Result = TypeVar("_Result")
 

@@ -25,7 +25,6 @@ from backupsync_client.local.signals import SecondInterrupt
 BAD_INPUT = 2
 INTERRUPTED = 130
 PROGRESS_INTERVAL_SECONDS: Final = 5.0
-"""Time between progress lines when stderr is not a terminal."""
 
 
 class CommandGroup(TyperGroup):
@@ -114,8 +113,8 @@ def print_result(result: CommandResult, output: Output) -> None:
         LiteralConsole().print(result.text)
     if result.note and output is Output.TEXT:
         print_message(result.note)
-    if result.code:
-        raise typer.Exit(result.code)
+    if result.exit_code:
+        raise typer.Exit(result.exit_code)
 
 
 def event_to_json(event: Event) -> dict[str, Any]:

@@ -166,7 +166,6 @@ class Requirements:
 
 
 def _lines(file: Path) -> Iterator[str]:
-    """Return the lines of a requirements file, with continuations joined and comments removed."""
     try:
         text = read_bounded_text(file, MAX_BYTES, "list only packages in it")
     except OSError as error:

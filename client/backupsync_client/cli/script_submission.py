@@ -323,7 +323,6 @@ def _with_options(
 
 
 def _takes_default_volume(source: JobSource, pods: PodOptions) -> bool:
-    """Whether a script's manifest can leave its volume to the operator."""
     paths = (setting.path for setting in source.changes.settings)
     edits_template = any(path[: len(_TEMPLATE_FIELD)] == _TEMPLATE_FIELD for path in paths)
     return not (pods.storage or edits_template)

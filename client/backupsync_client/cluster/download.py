@@ -229,7 +229,6 @@ def write_model_files(folder: Path, request: ModelRequest) -> list[Path]:
 
 
 def _final_or_extracted(folder: Path, request: ModelRequest) -> list[str]:
-    """Return the names of the requested files, after extracting them if `folder` holds a checkpoint."""
     names = [MODEL, AVERAGED] if request.averaged else [MODEL]
     if not exists(folder / MODEL):
         extract_models(folder, folder, names, request.run)

@@ -112,7 +112,6 @@ def _last_update_while_training(job: Job) -> datetime | None:
 
 
 def _age_warning(job: Job, leases: Sequence[Lease] | None, now: datetime) -> str:
-    """Return a warning if a training job's status is old and an operator may be down; else ""."""
     updated_at = _last_update_while_training(job)
     if updated_at is None or (leases and all(lease.active(now) for lease in leases)):
         return ""
@@ -188,11 +187,11 @@ def explain_pods(pods: Sequence[tuple[ReplicaId, Pod]]) -> Iterator[str]:
 
 
 def _init_log(connection: Connection, pods: Sequence[tuple[ReplicaId, Pod]]) -> Iterator[str]:
-    """Yield the last log line, if any, of the first init container that holds up one of `pods`."""
     for replica, pod in pods:
         state = state_of(replica, pod)
-        if f"init container {state.init}:" in state.problem and not state.ended:
+        if f"init container {state.init_container}:" in state.problem and not state.ended:
             if line := last_line(connection, replica, pod):
                 name = pod["metadata"]["name"]
-                yield f"pod {name}: last log line of init container {state.init}: {printable(as_text(line))}"
+                text = printable(as_text(line))
+                yield f"pod {name}: last log line of init container {state.init_container}: {text}"
             return

@@ -109,8 +109,6 @@ class _Source(NamedTuple):
 
 
 class _Request(NamedTuple):
-    """The arguments of `read_files` that apply to each source."""
-
     paths: Sequence[str]
     out: Path | None
     overwrite: bool
@@ -277,8 +275,6 @@ def _read_content(stream: IO[bytes], file: File, write: Callable[[bytes], object
 
 
 class _FileSaver:
-    """Saves the files of one download below `out`."""
-
     def __init__(self, out: Path, overwrite: bool) -> None:
         self._out = out
         self._overwrite = overwrite

@@ -28,8 +28,7 @@ from backupsync_client.job_types import Job
 MAX_FOLLOWED: Final = 64
 """Maximum number of pods followed at once. Each needs a connection."""
 _POLL_SECONDS: Final = 1.0
-_LISTED_PODS: Final = 8
-"""The most pods with a log that an error message names."""
+_MAX_NAMED_PODS: Final = 8
 _NEW_ATTEMPT: Final = re.compile(NEW_ATTEMPT.replace("%d", r"(\d+)"))
 
 Key = tuple[Role, int]
@@ -163,11 +162,10 @@ def last_line(connection: Connection, replica: ReplicaId, pod: Pod) -> str:
 def _container(replica: ReplicaId, pod: Pod) -> str:
     """Return the main container, or until that starts the latest init container; "" if none started."""
     state = state_of(replica, pod)
-    return replica.role if state.started else state.init
+    return replica.role if state.started else state.init_container
 
 
 def _merged(connection: Connection, pods: list[tuple[ReplicaId, Pod, int]]) -> Iterator[LogLine]:
-    """Yield the lines of the given attempt of each pod, in the order of their timestamps."""
     with ExitStack() as stack:
         logs = []
         for replica, pod, attempt in pods:
@@ -209,7 +207,6 @@ class _Follower:
         self._stopping.set()
 
     def lines(self) -> Iterator[LogLine]:
-        """Yield lines until all logs have ended."""
         polled_at = -_POLL_SECONDS
         is_over = False
         while True:
@@ -291,13 +288,11 @@ class _Follower:
             self._lines.put(error)
 
     def _first_attempt(self, replica: ReplicaId, pod: Pod) -> int:
-        """Return the earliest attempt whose lines to show when following a pod's log."""
         if self._selection.attempt is not None:
             return self._selection.attempt
         return _shown_attempt(self._connection, self._job, self._selection, replica, pod) or replica.attempt
 
     def _is_too_late(self, line: LogLine) -> bool:
-        """Whether a log line is from a later restart than the one that the user chose with `--attempt`."""
         return self._selection.attempt is not None and line.attempt > self._selection.attempt
 
     def _read_stream(
@@ -344,7 +339,7 @@ def _log(
 
 def _lines(replica: ReplicaId, pod: Pod, stream: Iterator[bytes], attempt: int = 0) -> Iterator[LogLine]:
     """Parse a pod's timestamped log, which begins in `attempt`, by default the pod's first."""
-    init = state_of(replica, pod).init
+    init = state_of(replica, pod).init_container
     attempt = attempt or replica.attempt
     for raw in stream:
         timestamp, _, text = raw.decode("utf-8", "replace").partition(" ")
@@ -388,8 +383,8 @@ def _no_log_message(job: Job, pods: list[tuple[ReplicaId, Pod]], selection: Sele
         remedy = "set spec.runPolicy.cleanPodPolicy: None to keep pods"
     else:
         remedy = "use --follow to wait for it"
-    logs = f"; pods with a log: {', '.join(with_logs[:_LISTED_PODS])}" if with_logs else ""
-    if len(with_logs) > _LISTED_PODS:
+    logs = f"; pods with a log: {', '.join(with_logs[:_MAX_NAMED_PODS])}" if with_logs else ""
+    if len(with_logs) > _MAX_NAMED_PODS:
         logs += " …"
     return f"job {job.name} ({job.state}): no log for {which}: {cause}{logs}; {remedy}"
 

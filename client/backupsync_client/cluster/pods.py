@@ -28,7 +28,7 @@ class PodState(Struct, frozen=True, kw_only=True):
     """The container or the pod has terminated, so the log is complete."""
     started: bool = False
     """The container has started at least once, so it has a log."""
-    init: str = ""
+    init_container: str = ""
     """The name of the init container that started last. Empty once the main container has started."""
 
 
@@ -36,7 +36,6 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     """The address at which a pod serves /metrics."""
 
     address: str
-    """IP address of the pod."""
     port: int
     labels: dict[str, str]
     """The Prometheus target labels: namespace, job_name, pod and role, and a worker's rank and attempt."""
@@ -71,7 +70,7 @@ def state_of(replica: ReplicaId, pod: Pod) -> PodState:
     elif phase == "Pending" and "running" in state:  # a sidecar has not started
         phase = "Running"
     init = "" if started else str(pod_status.newest_init_container(status).get("name") or "")
-    return PodState(phase=phase, problem=problem, ended=ended, started=started, init=init)
+    return PodState(phase=phase, problem=problem, ended=ended, started=started, init_container=init)
 
 
 def is_running(replica: ReplicaId, pod: Pod) -> bool:

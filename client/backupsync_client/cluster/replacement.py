@@ -114,7 +114,6 @@ def _stopped_job(
 
 
 def _require_replaceable(retired: Job, option: str) -> None:
-    """Raise Conflict unless a job of a retired kind has stopped, and `option` is `--replace`."""
     if not _has_stopped(retired):
         remedy = (
             f"download its files with `backupsync get-files {retired.name}` and delete it, or pass another "
@@ -133,7 +132,6 @@ def _has_stopped(job: Job) -> bool:
 
 
 def _was_refused(job: Job) -> bool:
-    """Whether the operator has never started the job, because its spec is invalid."""
     accepted = job.condition("Accepted")
     return accepted is not None and accepted.reason == reasons.INVALID_SPEC and job.start_time is None
 
@@ -151,7 +149,6 @@ def _require_readable_spec(job: Object, option: str) -> None:
 
 
 def _suspension_refusal(job: Job) -> str:
-    """Return why the operator refuses to suspend the job, or an empty string."""
     suspension = job.condition("Suspended")
     if suspension is None or suspension.reason != reasons.SUSPEND_REFUSED:
         return ""
@@ -165,7 +162,6 @@ def _is_being_suspended(job: Job) -> bool:
 def _wait_for_suspension(
     connection: Connection, job: Object, option: str, on_wait: Callable[[str], object] | None
 ) -> None:
-    """Wait until the job is suspended, or no longer can be. Raises TimedOut."""
     name = job["metadata"]["name"]
     seconds = parse_job(job).spec.run_policy.suspend_grace_seconds + _POD_EXIT_SECONDS
     if on_wait is not None:
@@ -203,7 +199,6 @@ def _require_own_checkpoints(earlier: Object, new: Object) -> None:
 
 
 def _earlier_directory(earlier: Object | None, claim: Object) -> str | None:
-    """Return the name of a replaced DDP job's working directory on its volume, or None."""
     if earlier is None:
         return (claim["metadata"].get("annotations") or {}).get(_REPLACED_RUN)
     job = parse_job(earlier)
@@ -240,7 +235,6 @@ def _require_usable_claim(connection: Connection, submission: Submission, claim:
 
 
 def _in_directory(submission: Submission, run: str) -> Submission:
-    """Set `checkpoint.runDirectory` to `run`, if this is a DDP job that works on its claim."""
     job = submitted_job(submission.job)
     if checkpoint_location(job, "").kind != "Claim" or not job.spec.is_ddp:
         return submission

@@ -78,7 +78,6 @@ def _after_existing_job(submission: Submission, earlier: Object) -> Submission:
 
 
 def _settings_of(before: JobSpec, wanted: JobSpec) -> FixedSettings:
-    """Return the settings of the earlier job `before` with which the `wanted` ones are compared."""
     if before.checkpoint.resume_from:
         # Only the checkpoint of a resumed job knows its starting weights, so the aggregator compares those.
         return structs.replace(FixedSettings.of(before), init_from=wanted.training.init_from)
@@ -86,7 +85,6 @@ def _settings_of(before: JobSpec, wanted: JobSpec) -> FixedSettings:
 
 
 def _fields_of_deleted_job(submission: Submission, claim: Object | None) -> dict[str, str | None]:
-    """Return the `spec.checkpoint` fields with which a deleted job is resumed. Raises NotFound."""
     job = submitted_job(submission.job)
     place = checkpoint_location(job, "")
     missing = f"--resume: job {submission.name} does not exist"

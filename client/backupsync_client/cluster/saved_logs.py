@@ -51,7 +51,6 @@ def _has_whole_log(job: Job, worker: ReplicaId, replica: ReplicaId, pod: Pod) ->
 
 
 def _saved_lines(connection: Connection, job: Job, rank: int, attempts: Iterable[int]) -> list[LogLine]:
-    """Return the saved output of the first of a DDP worker's `attempts` that has any."""
     if (resource := find_job(connection, job.name)) is None:
         return []
     parsed = parse_job(resource)

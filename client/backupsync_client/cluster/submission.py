@@ -48,8 +48,7 @@ from backupsync_client.cluster.secret_values import move_secret_values
 from backupsync_client.cluster.types import job_of
 from backupsync_client.job_types import Job
 
-_SHOWN = 5
-"""How many of the uploaded files `submit` names in its message. The rest are only counted."""
+_MAX_NAMED_FILES = 5
 _CREATE: Final = (("fieldManager", FIELD_MANAGER), ("fieldValidation", "Strict"))
 _DRY_RUN: Final = (*_CREATE, ("dryRun", "All"))
 
@@ -64,7 +63,6 @@ class Submission(Struct, frozen=True, kw_only=True):
     others: tuple[dict[str, Any], ...]
     """The other Kubernetes objects in the manifest file, which are applied before the job."""
     program_source: str
-    """A phrase for the user about where the job's code comes from."""
     note: str = ""
     """Warnings, such as a possibly misspelt field or a model that will not outlive its pod."""
     archive: bytes | None = None
@@ -152,8 +150,8 @@ def read_submission(
 
 
 def _describe(project: Project, packed: PackedProject) -> str:
-    more = len(project.files) - _SHOWN
-    shown = ", ".join(file.path for file in project.files[:_SHOWN])
+    more = len(project.files) - _MAX_NAMED_FILES
+    shown = ", ".join(file.path for file in project.files[:_MAX_NAMED_FILES])
     if more > 0:
         shown += f" and {more} more"
     place = f"in ConfigMap {packed.config_map['metadata']['name']}" if packed.config_map else "on a volume"

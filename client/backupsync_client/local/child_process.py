@@ -119,7 +119,6 @@ def _redirect_output(log: str, streams: Sequence[Connection] = ()) -> None:
 
 
 def _reset_multiprocessing() -> None:
-    """Reset multiprocessing and `sys.argv` to those of a process started from a shell."""
     # With the forkserver's method, a DataLoader would import torch again and reject lambdas.
     multiprocessing.set_start_method(None, force=True)
     # Otherwise libraries would mistake this process for a helper.

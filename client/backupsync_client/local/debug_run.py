@@ -175,7 +175,6 @@ class _Aggregator:
             self._shown_at = time.monotonic()
 
     def finish(self) -> AggregatorStatus:
-        """Stop the process, and return its last status."""
         status = None
         while self._process.poll() is None:
             with suppress(UnreachableError):

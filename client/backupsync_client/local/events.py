@@ -26,7 +26,6 @@ class Event(Struct, frozen=True, kw_only=True):
     """The Unix time of the event."""
     kind: Literal["Normal", "Warning"] = "Normal"
     reason: reasons.Reason
-    """The event's reason, in CamelCase."""
     message: str
     detail: str = ""
     """Error output of a process, such as the user's traceback."""

@@ -62,7 +62,6 @@ class RunOptions(Struct, frozen=True, kw_only=True):
     standalone: bool = False
     """Present the workers of a DDP job to its script as one torchrun node, instead of one node each."""
     shows_output: bool = True
-    """Whether the output of the user's code is shown, besides being logged."""
     resolves_defaults: bool = True
     """False for a replay, which must not get settings that the recorded run lacked."""
     command_line: str = ""
@@ -125,7 +124,6 @@ def check_can_start(job: BackupSyncJob, directory: JobDirectory, options: RunOpt
 
 
 def _virtual_processes(job: BackupSyncJob, directory: JobDirectory, options: RunOptions) -> int:
-    """Return the processes of a run with `--virtual`, also of a resumed one; otherwise 0."""
     if options.virtual:
         return processes_for(job.spec, options.processes)
     before = directory.read_settings().virtual_processes if _resumes(directory, options) else 0
@@ -266,7 +264,6 @@ def due_resume_iteration(spec: JobSpec, location: str) -> int | None:
 
 
 def _check_program(job: BackupSyncJob, stopped: JobSpec, status: JobStatus, settings: RunSettings) -> None:
-    """Raise BackupSyncError if the program of `job` cannot resume the `stopped` run."""
     name = job.metadata.name
     before = settings.working_directory
     # The checkpoints of a script and those of the aggregator are not interchangeable.

@@ -34,8 +34,7 @@ _DRIVERS: Final = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 """Device files of the NVIDIA, AMD and WSL drivers. Without one, torch has no GPU."""
 _BALANCE_THRESHOLD: Final = 0.75
 """The fraction of the first GPU's memory and multiprocessors that another needs, as in `DataParallel`."""
-_TIMEOUT_SECONDS: Final = 60.0
-"""How long the detection of the GPUs may take."""
+_GPU_DETECTION_SECONDS: Final = 60.0
 _MAX_AGGREGATOR_THREADS: Final = 4
 _UNLIMITED_BYTES: Final = 1 << 60
 
@@ -70,7 +69,7 @@ def gpus_for(device: str) -> Gpus:
     if device not in ("auto", "cuda") or not any(map(os.path.exists, _DRIVERS)):
         return Gpus()
     # In a fork, because neither the engine nor the forkserver may initialise CUDA.
-    return call_in_fork("gpus", _try_to_detect, timeout=_TIMEOUT_SECONDS) or Gpus()
+    return call_in_fork("gpus", _try_to_detect, timeout=_GPU_DETECTION_SECONDS) or Gpus()
 
 
 def detect_gpus() -> Gpus:

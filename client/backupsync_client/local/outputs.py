@@ -87,8 +87,8 @@ class Outputs:
             except (BackupSyncError, OSError) as error:
                 self.problem = self.problem or f"the {name} was not written: {error}"
 
-    def ending(self, job: BackupSyncJob, status: JobStatus, go_on: str) -> RunSummary:
-        """Collect the run's summary; `go_on` tells the user how to resume the job."""
+    def summary(self, job: BackupSyncJob, status: JobStatus, resume_hint: str) -> RunSummary:
+        """Collect the run's summary."""
         return RunSummary(
             job=job,
             status=status,
@@ -97,8 +97,8 @@ class Outputs:
             trace=str(self._trace or self._directory.trace_file),
             report_path=self._report_path,
             logs=str(self._directory.logs),
-            go_on=go_on,
-            place=local_options(self._directory.root),
+            resume_hint=resume_hint,
+            flags=local_options(self._directory.root),
         )
 
     def _write_report(self, source: Path) -> None:

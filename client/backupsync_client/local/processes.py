@@ -27,7 +27,6 @@ from backupsync_client.local.forkserver import start_process
 from backupsync_client.local.script_output import OutputCopier
 
 LOG_TAIL_LINES = 60
-"""How many lines at the end of an exited process's log are searched for its error message."""
 _TRACEBACK = "Traceback (most recent call last):"
 _CHAINED = (
     "During handling of the above exception, another exception occurred:",
@@ -74,7 +73,6 @@ class ErrorShortener:
 
 
 def _first_of_chain(text: str, start: int) -> int:
-    """Return the offset of the first traceback in the chain whose last one is at `start`."""
     while text[:start].rstrip().endswith(_CHAINED):
         earlier = text.rfind(_TRACEBACK, 0, start)
         if earlier < 0:
@@ -104,8 +102,6 @@ ConfigBuilder = Callable[[ReplicaId, int], ProcessConfig]
 
 
 class _Entry:
-    """One replica's process, or its exit status."""
-
     def __init__(self, replica: ReplicaId, process: BaseProcess, log: Path, starts: int) -> None:
         self.id = replica
         self.process: BaseProcess | None = process

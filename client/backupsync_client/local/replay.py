@@ -34,7 +34,15 @@ from backupsync_client.local.job_setup import RunOptions, prepare, start
 from backupsync_client.local.state_directory import JobDirectory
 from backupsync_client.local.validation import differences
 
-_IRRELEVANT = ("aggregator", "shard", "checkpoint", "runPolicy", "stragglers", "security", "trace")
+_SECTIONS_WITHOUT_EFFECT = (
+    "aggregator",
+    "shard",
+    "checkpoint",
+    "runPolicy",
+    "stragglers",
+    "security",
+    "trace",
+)
 """Sections of `spec` that do not affect the trained weights, and so may differ in a `--replay`."""
 _RESIZED = ("workers", "backupWorkers", "choose")
 _SCHEDULING = ("droppedBatches", "maxRequeues", "abandonLate", "belowQuorum")
@@ -52,7 +60,6 @@ class ReplayOrigin(Struct, frozen=True):
     iteration: int
     checkpoint: Path
     cause: str
-    """Why the replay cannot start earlier."""
 
 
 def find_origin(trace: Path, history: History, checkpoints: Path) -> ReplayOrigin:
@@ -77,7 +84,9 @@ def find_origin(trace: Path, history: History, checkpoints: Path) -> ReplayOrigi
         if key and first <= key.iteration <= last:
             candidates.append((key.iteration, -key.claim, folder))
     for iteration, _, folder in sorted(candidates):
-        if _digest_of(folder) == history.header.initial_digest and _has_all(history, iteration):
+        if _digest_of(folder) == history.header.initial_digest and _uses_no_earlier_gradient(
+            history, iteration
+        ):
             history.iterations = [line for line in history.iterations if line.iteration >= iteration]
             history.gradients = [line for line in history.gradients if applied_in(line) >= iteration]
             return ReplayOrigin(iteration, folder, cause)
@@ -111,7 +120,7 @@ def _digest_of(checkpoint: Path) -> str | None:
         return None
 
 
-def _has_all(history: History, iteration: int) -> bool:
+def _uses_no_earlier_gradient(history: History, iteration: int) -> bool:
     """Whether no update from `iteration` on uses an earlier gradient, as it can in Async mode."""
     return all(line.iteration >= iteration for line in history.gradients if applied_in(line) >= iteration)
 
@@ -258,7 +267,6 @@ def _print_result(
 
 
 def _failure_message(status: JobStatus, ended: Ended | None) -> str:
-    """Return why a replay failed: the aggregator's own error, or else the job's Failed condition."""
     if ended is not None and ended.outcome == "Failed":
         return ended.message
     progress = status.progress
@@ -288,7 +296,6 @@ def _with_traced_shards(job: BackupSyncJob, header: Header) -> BackupSyncJob:
 
 
 def _require_same(job: BackupSyncJob, header: Header) -> None:
-    """Raise ReplayError if the versions, or the fields that affect the weights, differ from the trace's."""
     current = _fields_affecting_weights(job.spec)
     recorded = _fields_affecting_weights(stored_job(header.manifest).spec)
     changed = [
@@ -307,7 +314,7 @@ def _require_same(job: BackupSyncJob, header: Header) -> None:
 def _fields_affecting_weights(given: JobSpec) -> dict[str, Any]:
     """Return the fields that must match. The workers and the stop condition come from the trace."""
     spec = given.model_dump(mode="json", by_alias=True)
-    relevant = {name: value for name, value in spec.items() if name not in _IRRELEVANT}
+    relevant = {name: value for name, value in spec.items() if name not in _SECTIONS_WITHOUT_EFFECT}
     del relevant["program"]["configMap"]
     relevant["aggregation"] = {
         k: v for k, v in spec["aggregation"].items() if k not in _RESIZED + _SCHEDULING
@@ -323,7 +330,6 @@ def _fields_affecting_weights(given: JobSpec) -> dict[str, Any]:
 
 
 def _require_complete(trace: Path, history: History, first: int) -> None:
-    """Raise ReplayError if the trace lacks an update or an accepted gradient from iteration `first` on."""
     applied = Counter(map(applied_in, _accepted(history)))
     for number, iteration in enumerate(history.iterations, first):
         if iteration.iteration != number or applied[number] != iteration.accepted:
@@ -345,7 +351,6 @@ def _is_balanced(gradient: Gradient) -> bool:
 def _warm_start(
     job: BackupSyncJob, traced: BackupSyncJob, origin: ReplayOrigin | None
 ) -> dict[str, Any] | None:
-    """Return the `checkpoint.from` for a replay, or None if the recorded run had none."""
     given = job.spec.checkpoint.from_
     recorded = traced.spec.checkpoint.from_
     if recorded is None:

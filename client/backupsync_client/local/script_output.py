@@ -78,7 +78,6 @@ class OutputCopier:
 
 
 def _open_channel(destination: int | None) -> tuple[int, int]:
-    """Return the read and write ends of a pipe, or of a pseudo-terminal if `destination` is a terminal."""
     if destination is not None and os.isatty(destination):
         reader, writer = os.openpty()
         tty.setraw(writer)  # the real terminal translates the line ends

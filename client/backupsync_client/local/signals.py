@@ -20,7 +20,6 @@ class StopSignals:
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self.by_ctrl_c = False
-        """Whether the stop was requested with SIGINT."""
         self._wake = wake
         self._received = 0
         self._final = False

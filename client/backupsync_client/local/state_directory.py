@@ -58,7 +58,6 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     endpoint_port: int = 0
     """TCP port of the aggregator; 0 if the job uses Unix sockets instead (the Ipc transport)."""
     threads: int = 1
-    """Intra-op threads of every worker."""
     injection: dict[str, Any] | None = None
     started: float = 0.0
     """Unix time of the first start."""

@@ -26,7 +26,7 @@ from backupsync_client.plotting import report_panels
 from backupsync_client.plotting.report_panels import metric_panel
 from backupsync_client.plotting.waiting_panel import shares_of, time_shares
 
-_LONG: Final = 5
+_PAUSE_FACTOR: Final = 5
 """A gap between two points counts as a pause above this multiple of the median gap."""
 _COLUMNS: Final = 6
 """The columns of the figure's grid, which can be divided among one, two or three panels."""
@@ -44,7 +44,7 @@ def without_pauses(report: Report) -> Report:
         return report
     usual = median(length for length, _ in gaps)
     longest = sorted(gaps, reverse=True)[: report.resumes]
-    pauses = [(begin + usual, length - usual) for length, begin in longest if length > _LONG * usual]
+    pauses = [(begin + usual, length - usual) for length, begin in longest if length > _PAUSE_FACTOR * usual]
 
     def closed(wall_seconds: float) -> float:
         return wall_seconds - sum(min(max(0.0, wall_seconds - begin), length) for begin, length in pauses)

@@ -18,7 +18,7 @@ from backupsync.runtime.logs import printable
 from backupsync_client import formatting
 from backupsync_client.formatting import seconds
 
-_FAR: Final = 3
+_OUTLIER_FACTOR: Final = 3
 """An iteration time above this multiple of the 90th percentile is left off the axis as an outlier."""
 SUMMARY_ROWS: Final = (
     "iteration p50", "iteration p99", "slowdown by overhead", "iterations redistributed",
@@ -27,9 +27,9 @@ SUMMARY_ROWS: Final = (
 )  # fmt: skip
 MAX_MARKED_POINTS: Final = 60
 """A curve with at most this many points gets a marker at each one. A longer curve is only a line."""
-_FLATTENS: Final = 20
+_FLATTENING_FACTOR: Final = 20
 """A linear scale would flatten a curve whose median is this many times below the plot's highest value."""
-_DIVERGED: Final = 1e6
+_DIVERGED_FACTOR: Final = 1e6
 """Above this multiple of the highest starting value, a curve would flatten the rest even on a log scale."""
 _HEADER_WIDTH: Final = 51
 """The characters that the names of all runs together may take in the header of the plot's summary table."""
@@ -53,7 +53,7 @@ def time_unit(longest: float) -> TimeUnit:
 
 def axis_limit(quantiles: Sequence[float]) -> float:
     """Return the highest of the percentiles 0 to 100 of the iteration time that is no outlier."""
-    return max(seconds for seconds in quantiles if seconds <= _FAR * quantiles[90])
+    return max(seconds for seconds in quantiles if seconds <= _OUTLIER_FACTOR * quantiles[90])
 
 
 def outlier_label(quantiles: Sequence[float], end: float) -> str:
@@ -102,12 +102,12 @@ def use_log_scale_if_needed(axes: Axes) -> bool:
     lowest = min(map(np.min, curves))
     highest = max(map(np.max, curves))
     usual = min(map(np.median, curves))
-    if lowest <= 0 or highest < _FLATTENS * usual:
+    if lowest <= 0 or highest < _FLATTENING_FACTOR * usual:
         return False
     axes.set_yscale("log")
     sane = max(usual, *(curve[0] for curve in curves))
-    if highest > _DIVERGED * sane:  # let the curve run off the top
-        axes.set_ylim(lowest / 2, _FLATTENS * sane)
+    if highest > _DIVERGED_FACTOR * sane:  # let the curve run off the top
+        axes.set_ylim(lowest / 2, _FLATTENING_FACTOR * sane)
     return True
 
 

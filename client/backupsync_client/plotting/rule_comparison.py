@@ -54,7 +54,6 @@ def rule_label(result: "Comparison", rule: str) -> str:
 def _plot_tradeoff(
     axes: Axes, result: "Comparison", rules: Sequence["RuleResult"], colours: dict[str, str]
 ) -> None:
-    """Plot each straggler rule's false positives against its detection delay; lower left is better."""
     for line in rules:
         if line.delay_windows_median is None:
             continue
@@ -98,7 +97,6 @@ def _plot_false_positives(axes: Axes, result: "Comparison", colours: dict[str, s
 
 
 def _plot_time_saved(axes: Axes, result: "Comparison", colours: dict[str, str]) -> None:
-    """Plot the time that each straggler rule saves, as a percentage of what a perfect detector saves."""
     cells = {(line.scenario, line.rule): line.saved for line in result.lines}
     names = [name for name in result.scenarios if cells.get((name, "oracle"), 0.0) > MIN_SAVING]
     height = 0.8 / len(colours)

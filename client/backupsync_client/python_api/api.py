@@ -202,7 +202,7 @@ def _report_of(summary: RunSummary) -> Report:
         return summary.report
     failed = [c for c in summary.status.conditions if (c.type, c.status) == ("Failed", "True")]
     reason = failed[0].reason if failed else "Stopped"
-    why = failed[0].message if failed else summary.go_on
+    why = failed[0].message if failed else summary.resume_hint
     raise JobFailed(
         f"job {summary.job.metadata.name}: {reason}: {why}\nlogs: {summary.logs}", reason, summary.report
     )

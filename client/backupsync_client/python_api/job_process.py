@@ -59,6 +59,6 @@ def _run(prepared: PreparedJob, options: RunOptions, pipe: Connection) -> RunSum
     outputs = Outputs(prepared.directory, None, None)
     status = engine.run()
     outputs.finish()
-    return outputs.ending(
+    return outputs.summary(
         engine.job, status, outputs.problem or "repeat the call to resume from the checkpoint"
     )

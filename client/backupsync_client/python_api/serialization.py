@@ -79,8 +79,6 @@ class _ValuePickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class _ValueFile:
-    """A file with one pickle after another, each of a limited size."""
-
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self._start = 0

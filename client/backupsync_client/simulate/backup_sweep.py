@@ -25,7 +25,6 @@ class SweepPoint(Struct, frozen=True, kw_only=True, rename="camel"):
     workers: int
     backup_workers: int
     iteration_seconds: float
-    """The mean time per iteration with this number of backup workers."""
     iterations_gain: float
     """The iterations per second relative to no backups, which is the speedup if gradients have no noise."""
     equal_gain: float

@@ -25,7 +25,6 @@ FIRST_SEED: Final = 1000
 """The first seed on which rules are evaluated. The lower ones serve to tune their thresholds."""
 TUNING_SEEDS: Final = range(FIRST_SEED)
 ALL = "all"
-"""The scenario name under which a rule's totals over all scenarios are reported."""
 
 
 class Setting(Struct, frozen=True, kw_only=True):
@@ -34,7 +33,6 @@ class Setting(Struct, frozen=True, kw_only=True):
     name: str
     description: str = ""
     profiles: tuple[Profile, ...]
-    """The profile of each job's step times."""
     step_seconds: float = 2.0
     """The time of a step on a healthy worker, for a job whose entry in `profiles` does not set one."""
     heals_by_restart: bool = False
@@ -80,7 +78,7 @@ class Simulation:
         rows = [
             JobRow(job, rule, episodes=episodes[job]) for rule in range(len(rules)) for job in range(jobs)
         ]
-        self.detectors = [rules[row.rule].begin() for row in rows]
+        self.detectors = [rules[row.rule].new_detector() for row in rows]
         """The rule's instance for each row. The baseline jobs on healthy machines have none."""
         factor = setting.straggler_factor
         self._score_keepers = [
@@ -148,11 +146,11 @@ class Simulation:
         world = self.world
         score_keeper = self._score_keepers[row]
         for rank in decision.restart:
-            score_keeper.step(slowdown[rank], 0.0, replaces=False)
+            score_keeper.count_action(slowdown[rank], 0.0, replaces=False)
             world.restart(row, rank)
         for rank in decision.surge:
             after = world.slowdown_with(row, rank, ProcessId(world.processes[row][rank].attempt + 1))
-            score_keeper.step(slowdown[rank], after, replaces=True)
+            score_keeper.count_action(slowdown[rank], after, replaces=True)
         if decision.surge and self._setting.restarts_all:
             world.stop_and_replace(row, decision.surge)
         else:
@@ -172,9 +170,9 @@ class Simulation:
             iterations=jobs * self.world.iteration,
             workers=self.world.shape.workers,
             seconds=float(self.world.now[rows].sum()),
-            false_steps=sum(keeper.false_steps for keeper in keepers),
-            futile_steps=sum(keeper.futile_steps for keeper in keepers),
-            steps=sum(keeper.steps for keeper in keepers),
+            false_positives=sum(keeper.false_positives for keeper in keepers),
+            futile_actions=sum(keeper.futile_actions for keeper in keepers),
+            actions=sum(keeper.actions for keeper in keepers),
             found=tuple(detection for keeper in keepers for detection in keeper.found()),
             seconds_healthy=float(self.world.now[-jobs:].sum()),
             job_seconds=tuple(self.world.now[rows].tolist()),
@@ -203,7 +201,6 @@ class RuleResult(Struct, frozen=True, kw_only=True, rename="camel"):
     delay_windows_max: int | None
     delay_iterations_median: float | None
     iteration_seconds: float
-    """The mean time per iteration of the simulated jobs under this rule."""
     saved: float
     """The fraction of training time that the straggler rule saved, compared with never replacing a worker."""
     time_ratio: float = 1.0
@@ -218,7 +215,6 @@ class Comparison(Struct, frozen=True, kw_only=True, rename="camel"):
     workers: int
     backup_workers: int
     iterations: int
-    """The number of training iterations in each simulated job."""
     step_seconds: float
     jobs: int
     """The number of jobs for each scenario and rule; the largest, if the scenarios differ."""
@@ -226,13 +222,10 @@ class Comparison(Struct, frozen=True, kw_only=True, rename="camel"):
     window_iterations: int
     window_seconds: float
     lost_scrapes: float
-    """The fraction of windows whose metrics no rule saw."""
     worker_hours: float
     """The simulated training hours of all workers, summed over all jobs, scenarios and straggler rules."""
     rules: dict[str, str]
-    """The description of each straggler rule that was compared, by name."""
     scenarios: dict[str, str]
-    """Description of each scenario, by name."""
     totals: tuple[RuleResult, ...]
     """Each straggler rule's result, added up over all scenarios."""
     lines: tuple[RuleResult, ...]
@@ -261,7 +254,7 @@ def compare(
         window_seconds=shape.window_seconds,
         lost_scrapes=settings[0].lost_scrapes,
         worker_hours=sum(score.worker_hours for score in totals),
-        rules={rule.name: rule.what for rule in rules},
+        rules={rule.name: rule.description for rule in rules},
         scenarios={setting.name: setting.description for setting in settings},
         totals=tuple(map(_line, totals)),
         lines=tuple(map(_line, scores)),
@@ -275,9 +268,9 @@ def _line(score: Score) -> RuleResult:
         scenario=score.scenario,
         rule=score.rule,
         worker_hours=score.worker_hours,
-        steps=score.steps,
-        false_steps=score.false_steps,
-        futile_steps=score.futile_steps,
+        steps=score.actions,
+        false_steps=score.false_positives,
+        futile_steps=score.futile_actions,
         false_per_10000=score.false_per_10000,
         stragglers=len(score.found),
         found=len(windows),

@@ -26,9 +26,7 @@ from backupsync_client.simulate.step_times import (
 
 Counts = NDArray[np.int64]
 ProgressCallback = Callable[[float], None]
-"""A function that a simulation calls periodically with the fraction of its work that is done, from 0 to 1."""
 NO_PROCESS: Final = ProcessId(attempt=0)
-"""The `ProcessId` of a rank that currently has no worker."""
 
 
 class Window(NamedTuple):
@@ -57,7 +55,6 @@ class Block(NamedTuple):
     """The step times of one block, by iteration and rank. Unknown ones are NaN."""
 
     seconds: Floats
-    """The duration of each iteration in this run of consecutive iterations."""
     accepted: Floats
     """The step times of accepted gradients."""
     dropped: Floats
@@ -178,12 +175,9 @@ class JobShape(NamedTuple):
     required: int = 8
     """The number of gradients that each update averages, N."""
     backups: int = 2
-    """The number of backup workers, b."""
     iterations: int = 7200
     window_iterations: int = 60
-    """The fewest iterations in a window."""
     window_seconds: float = 120.0
-    """The shortest duration of a window."""
     restart_seconds: float = 20.0
     """Time from an in-place restart or a crash until the worker is ready."""
     surge_seconds: float = 60.0
@@ -218,7 +212,6 @@ class JobSimulator:
     """
 
     def __init__(self, shape: JobShape, step_times: Sequence[StepTimes], rows: Sequence[JobRow]) -> None:
-        """Start each row at time 0, with the first worker of every rank ready."""
         count = len(rows)
         workers = shape.workers
         self.shape = shape
@@ -338,7 +331,6 @@ class JobSimulator:
         return float(self._step_times[self.rows[row].job].slowdown(self.iteration, processes)[rank])
 
     def _iterate(self) -> None:
-        """Simulate one iteration of every job, which ends when its N-th gradient arrives."""
         index = self.iteration % BLOCK
         seconds = self._seconds[:, index] * self._episodes.at(self.now) * self.node_factors
         completes = self._completes[:, index]

@@ -34,7 +34,6 @@ JITTER: Final[Rules] = [{"kind": "LogNormal", "sigma": 0.02}]
 UNEVEN: Final[Rules] = [*JITTER, {"kind": "Gumbel", "loc": 0.948, "scale": 0.09, "drawnBy": "Ticket"}]
 """Uneven batches vary step times by 12 %, as in the long-context job of Lin et al. (OSDI 2025)."""
 BREAK_EVEN: Final = "break-even"
-"""The scenario name that selects all of `BREAK_EVEN_SCENARIOS`, which test when replacing a worker pays."""
 DEFAULT_SECONDS: Final = 4 * 3600.0
 """How long a job trains by default if no worker is slow. One with very short steps is shortened."""
 _USUAL_MAX_ITERATIONS: Final = 20_000
@@ -47,7 +46,7 @@ class Scenario(NamedTuple):
     """A named pattern of slow workers to simulate, which generates the step times of a job for each seed."""
 
     name: str
-    what: str
+    description: str
     rules: RuleBuilder
     heals_by_restart: bool = False
     """Whether a restart on the same machine ends a permanent slowdown, as with a memory leak."""
@@ -66,7 +65,7 @@ class Scenario(NamedTuple):
         """Return this scenario's jobs to simulate, one per seed; a healthy step takes `step_seconds`."""
         return Setting(
             name=self.name,
-            description=self.what,
+            description=self.description,
             profiles=tuple(self.profile(seed, shape, step_seconds) for seed in seeds),
             step_seconds=step_seconds,
             heals_by_restart=self.heals_by_restart,
@@ -247,7 +246,6 @@ BREAK_EVEN_SCENARIOS: Final = (
         "uneven", "all machines are healthy, and uneven batches vary step times by 12 %", _noise(UNEVEN)
     ),
 )
-"""The scenarios that test when replacing a worker pays."""
 
 
 def default_iterations(step_seconds: float, window_iterations: int = 0, window_seconds: float = 0.0) -> int:
@@ -298,7 +296,6 @@ class TraceScenario(NamedTuple):
 
     setting: Setting
     sizes: tuple[int, int]
-    """The traced run's numbers of workers and backup workers, (N, b)."""
 
 
 def trace_scenario(path: Path, seeds: range) -> TraceScenario:

@@ -21,7 +21,6 @@ class Detection(Struct, frozen=True, kw_only=True, rename="camel"):
     windows: int | None = None
     """The windows until it was detected, counting the one in which it became slow; None if never."""
     iterations: int | None = None
-    """The iterations until it was detected; None if never."""
 
 
 class Score(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -33,15 +32,13 @@ class Score(Struct, frozen=True, kw_only=True, rename="camel"):
     iterations: int
     """The number of simulated iterations, summed over all jobs."""
     workers: int
-    """The number of all workers, N + b."""
     seconds: float
     """The training time under this straggler rule, summed over all simulated jobs."""
-    false_steps: int
-    """The number of false positives."""
-    futile_steps: int
+    false_positives: int
+    futile_actions: int
     """The number of replacements of true stragglers after which that rank was no faster."""
-    steps: int
-    """The number of restarts and replacements of workers that the rule ordered, whether right or wrong."""
+    actions: int
+    """The restarts and replacements that the rule ordered, whether right or wrong."""
     found: tuple[Detection, ...]
     """One entry for each true straggler in the simulated jobs, whether the rule detected it or not."""
     seconds_without: float = 0.0
@@ -49,7 +46,6 @@ class Score(Struct, frozen=True, kw_only=True, rename="camel"):
     seconds_healthy: float = 0.0
     """The total training time that the same jobs take on healthy machines."""
     job_seconds: tuple[float, ...] = ()
-    """The training time of each simulated job under this straggler rule."""
 
     @property
     def time_ratio(self) -> float:
@@ -59,7 +55,7 @@ class Score(Struct, frozen=True, kw_only=True, rename="camel"):
     @property
     def false_per_10000(self) -> float:
         """The restarts and replacements of workers that were no stragglers, per 10,000 worker-iterations."""
-        return 1e4 * self.false_steps / (self.iterations * self.workers)
+        return 1e4 * self.false_positives / (self.iterations * self.workers)
 
     @property
     def worker_hours(self) -> float:
@@ -93,9 +89,9 @@ class ScoreKeeper:
     def __init__(self, job: int, onsets: Mapping[int, int], factor: float = STRAGGLER_FACTOR) -> None:
         """`onsets` has the iteration from which each true straggler's rank is slower by `factor`."""
         self._factor = factor
-        self.steps = 0
-        self.false_steps = 0
-        self.futile_steps = 0
+        self.actions = 0
+        self.false_positives = 0
+        self.futile_actions = 0
         self._job = job
         self._onsets = dict(onsets)
         self._windows = dict.fromkeys(onsets, 0)
@@ -125,13 +121,13 @@ class ScoreKeeper:
                     job=self._job, rank=rank, windows=windows, iterations=iteration - onset
                 )
 
-    def step(self, slowdown: float, after: float, *, replaces: bool) -> None:
+    def count_action(self, slowdown: float, after: float, *, replaces: bool) -> None:
         """Count a restart or replacement, given the worker's true `slowdown` before and `after` it."""
-        self.steps += 1
+        self.actions += 1
         if slowdown < self._factor:
-            self.false_steps += 1
+            self.false_positives += 1
         elif replaces and after >= slowdown:
-            self.futile_steps += 1
+            self.futile_actions += 1
 
     def found(self) -> tuple[Detection, ...]:
         """Return the job's true stragglers so far, each with its detection delay if it was detected."""
@@ -148,9 +144,9 @@ def total(scores: Iterable[Score], scenario: str) -> Score:
         iterations=sum(score.iterations for score in all_scores),
         workers=all_scores[0].workers,
         seconds=sum(score.seconds for score in all_scores),
-        false_steps=sum(score.false_steps for score in all_scores),
-        futile_steps=sum(score.futile_steps for score in all_scores),
-        steps=sum(score.steps for score in all_scores),
+        false_positives=sum(score.false_positives for score in all_scores),
+        futile_actions=sum(score.futile_actions for score in all_scores),
+        actions=sum(score.actions for score in all_scores),
         found=tuple(detection for score in all_scores for detection in score.found),
         seconds_without=sum(score.seconds_without for score in all_scores),
         seconds_healthy=sum(score.seconds_healthy for score in all_scores),

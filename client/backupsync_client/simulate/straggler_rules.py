@@ -22,7 +22,6 @@ from backupsync_client.simulate.step_times import Flags, Floats, ProcessId
 MAD_TO_SIGMA: Final = 1.4826
 """Ratio of the standard deviation to the median absolute deviation of a normal distribution."""
 START_TIME: Final = 1_700_000_000.0
-"""Unix time at which a simulated job starts."""
 EPOCH: Final = 1
 FEWEST_PEERS: Final = 2
 """The lowest value that `spec.stragglers.minimumPeers` accepts."""
@@ -34,20 +33,15 @@ class JobState(NamedTuple):
     now: float
     """The simulated time in seconds since the job started."""
     processes: tuple[ProcessId, ...]
-    """The current process of each rank."""
     ready: Flags
-    """A mask of the ranks whose process is running, and not restarting."""
     surging: Flags
-    """A mask of the ranks for which a replacement pod is starting."""
     iterations_left: int
     slowdown: Floats
     """The true permanent slowdown of each rank, which only the oracle may read."""
     straggler_factor: float = STRAGGLER_FACTOR
     """The permanent slowdown factor from which the scenario counts a worker as a true straggler."""
     restarts_all: bool = False
-    """Whether replacing a worker stops the whole job for a while, as in DDP mode."""
     stops: int = 0
-    """How often replacing a worker has stopped the whole job so far."""
 
     @property
     def reported_processes(self) -> list[ProcessId]:
@@ -62,11 +56,8 @@ class Decision(NamedTuple):
 
     flagged: Flags
     restart: tuple[int, ...] = ()
-    """The ranks whose process should be restarted on the same machine."""
     surge: tuple[int, ...] = ()
-    """The ranks whose worker should be replaced by a new pod on another machine."""
     cancel: tuple[int, ...] = ()
-    """The ranks whose replacement pod, which is still starting, should be cancelled."""
 
 
 class Detector(Protocol):
@@ -80,10 +71,9 @@ class Rule(NamedTuple):
     """A named rule that decides which slow workers of a simulated job to replace."""
 
     name: str
-    what: str
-    """A sentence for the simulator's output that says when the rule replaces a worker."""
-    begin: Callable[[], Detector]
-    """Creates a new instance of the straggler rule, with its own state, for one simulated job."""
+    description: str
+    new_detector: Callable[[], Detector]
+    """Each simulated job needs its own, because a detector keeps state."""
 
 
 def _replacing(flagged: Flags, state: JobState) -> Decision:
@@ -178,8 +168,8 @@ def with_patience(rule: Rule, windows: int) -> Rule:
     """Return a straggler rule that acts only once `rule` has flagged a worker `windows` times in a row."""
     if windows == 1:
         return rule
-    what = f"{rule.what}, if that holds for {windows} measurement windows in a row"
-    return Rule(rule.name, what, lambda: ConsecutiveWindows(rule.begin(), windows))
+    what = f"{rule.description}, if that holds for {windows} measurement windows in a row"
+    return Rule(rule.name, what, lambda: ConsecutiveWindows(rule.new_detector(), windows))
 
 
 def drop_ratio(window: Window, _measured: Flags) -> Flags:
@@ -266,7 +256,6 @@ class BackupSyncDetector:
         return self._assess(window_samples(window, state.reported_processes, START_TIME + state.now), state)
 
     def _assess(self, samples: Samples, state: JobState) -> Decision:
-        """Run BackupSync's real straggler logic on the metrics, and convert its result to a `Decision`."""
         result = assess(self._spec, self._job_view(state), samples, self.history, START_TIME + state.now)
         self.history = result.history
         flagged = np.zeros(len(state.processes), dtype=bool)

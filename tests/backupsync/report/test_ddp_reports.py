@@ -120,7 +120,7 @@ def test_the_summaries_and_explain_say_how_much_was_not_trained_on(lines, expect
         {"report": None, "status": status},
     ):
         ending = RunSummary(
-            job=job, checkpoints="", trace="", report_path=Path(), logs="", go_on="", **sources
+            job=job, checkpoints="", trace="", report_path=Path(), logs="", resume_hint="", **sources
         )
         assert expected in shown(render_summary(ending))
 
@@ -160,7 +160,7 @@ def test_the_nth_and_later_workers_are_late_even_if_accepted(backups, skipped, l
 def test_the_summary_shows_skips_and_nothing_of_a_parameter_server(phase):
     ending = RunSummary(
         job=ddp_job(), status=JobStatus(phase=phase), report=from_trace(ddp_trace()), checkpoints="unused",
-        trace="trace", report_path=Path("report"), logs="logs", go_on="",
+        trace="trace", report_path=Path("report"), logs="logs", resume_hint="",
     )  # fmt: skip
     text = shown(render_summary(ending))
     assert all(part in text for part in ("2 240 180 75%", "15 s, 20%", "not trained on: 180 of 720"))
@@ -216,7 +216,14 @@ def test_a_job_that_cannot_skip_shows_its_waiting_everywhere_and_no_skipping(tmp
     )  # fmt: skip
     job, status = ddp_job(0), JobStatus(phase="Running", progress=progress)
     ending = RunSummary(
-        job=job, status=status, report=report, checkpoints="", trace="", report_path=Path(), logs="", go_on=""
+        job=job,
+        status=status,
+        report=report,
+        checkpoints="",
+        trace="",
+        report_path=Path(),
+        logs="",
+        resume_hint="",
     )
     live = shown(render_status(job, status, 1)), " ".join(local_lines(job, status))
     plotted = " ".join(text.get_text() for text in draw([report]).axes[-1].texts)

@@ -195,7 +195,7 @@ def test_the_summary_reports_an_evaluation_without_results():
     status = JobStatus(phase="Succeeded", evaluation_problem="Traceback\n  x\nKeyError: 'y'\n")
     ending = RunSummary(
         job=shot.job, status=status, report=None, checkpoints="out", trace="t", report_path=Path("r"),
-        logs="l", go_on="",
+        logs="l", resume_hint="",
     )  # fmt: skip
     console = Console(file=io.StringIO(), width=80, record=True)
     console.print(render_summary(ending))
@@ -210,7 +210,7 @@ def test_the_summary_counts_the_iterations_that_a_full_disk_kept_out_of_the_trac
     )
     ending = RunSummary(
         job=shot.job, status=JobStatus(phase="Succeeded", progress=progress), report=report,
-        checkpoints="out", trace="t", report_path=Path("r"), logs="l", go_on="",
+        checkpoints="out", trace="t", report_path=Path("r"), logs="l", resume_hint="",
     )  # fmt: skip
     console = Console(file=io.StringIO(), width=120, record=True)
     console.print(render_summary(ending))
@@ -228,7 +228,7 @@ def test_the_summary_names_workers_that_sent_no_gradient(ranks, named):
     report = structs.replace(report, workers=[structs.replace(report.workers[0], rank=r) for r in ranks])
     ending = RunSummary(
         job=snapshot().job, status=JobStatus(phase="Succeeded"), report=report, checkpoints="out", trace="t",
-        report_path=Path("r"), logs="l", go_on="",
+        report_path=Path("r"), logs="l", resume_hint="",
     )  # fmt: skip
     console = Console(file=io.StringIO(), width=80, record=True)
     console.print(render_summary(ending))
@@ -247,7 +247,7 @@ def test_the_summary_says_what_missing_workers_have_cost(usual_seconds, ending):
         trace="t",
         report_path=Path("r"),
         logs="l",
-        go_on="",
+        resume_hint="",
     )
     console = Console(file=io.StringIO(), width=120, record=True)
     console.print(render_summary(summary))
@@ -276,7 +276,7 @@ def test_the_summary_gives_the_memory_for_a_cluster_until_the_manifest_has_it():
     def summary(manifest, needs):
         ending = RunSummary(
             job=parse_manifest(manifest), status=JobStatus(phase="Succeeded", memory_needs=needs),
-            report=None, checkpoints="out", trace="t", report_path=Path("r"), logs="l", go_on="",
+            report=None, checkpoints="out", trace="t", report_path=Path("r"), logs="l", resume_hint="",
         )  # fmt: skip
         console = Console(file=io.StringIO(), width=80, record=True)
         console.print(render_summary(ending))
@@ -297,7 +297,7 @@ def test_the_summary_shows_warnings():
     shot = snapshot(remarks=(remark,))
     ending = RunSummary(
         job=shot.job, status=JobStatus(phase="Succeeded", progress=shot.aggregator), report=None,
-        checkpoints="out", trace="t", report_path=Path("r"), logs="l", go_on="",
+        checkpoints="out", trace="t", report_path=Path("r"), logs="l", resume_hint="",
     )  # fmt: skip
     for view in (render_summary(ending), render_status(shot.job, ending.status, None)):
         console = Console(file=io.StringIO(), width=80, record=True)
@@ -327,7 +327,7 @@ def test_the_summary_the_status_and_explain_divide_the_jobs_time_alike():
     status = JobStatus(phase="Succeeded", progress=progress, time=time)
     ending = RunSummary(
         job=shot.job, status=status, report=None, checkpoints="out", trace="t", report_path=Path("r"),
-        logs="l", go_on="",
+        logs="l", resume_hint="",
     )  # fmt: skip
     for view in (
         render_summary(ending),
@@ -521,7 +521,7 @@ def test_the_summary_names_no_model_of_an_earlier_run(tmp_path, phase):
         trace="t",
         report_path=Path("r"),
         logs="l",
-        go_on="",
+        resume_hint="",
     )
     console = Console(file=io.StringIO(), width=500, record=True)
     console.print(render_summary(ending))
@@ -550,7 +550,7 @@ def test_the_summary_counts_the_aggregators_crashes():
     )
     ending = RunSummary(
         job=snapshot().job, status=status, report=None, checkpoints="out", trace="t", report_path=Path("r"),
-        logs="l", go_on="",
+        logs="l", resume_hint="",
     )  # fmt: skip
     console = Console(file=io.StringIO(), width=120, record=True)
     console.print(render_summary(ending))
@@ -563,7 +563,7 @@ def test_the_summary_counts_the_crashes_of_removed_workers():
     ranks = (RankHistory(rank=0, crashes_total=4), RankHistory(rank=removed, crashes_total=2))
     ending = RunSummary(
         job=job, status=JobStatus(phase="Succeeded", ranks=ranks), report=None, checkpoints="out", trace="t",
-        report_path=Path("r"), logs="l", go_on="",
+        report_path=Path("r"), logs="l", resume_hint="",
     )  # fmt: skip
     console = Console(file=io.StringIO(), width=120, record=True)
     console.print(render_summary(ending))
@@ -578,7 +578,7 @@ def test_the_summary_gives_the_remedy_of_a_failure_once():
     )
     ending = RunSummary(
         job=shot.job, status=JobStatus(phase="Failed", progress=shot.aggregator, conditions=(failed,)),
-        report=None, checkpoints="out", trace="t", report_path=Path("r"), logs="l", go_on="",
+        report=None, checkpoints="out", trace="t", report_path=Path("r"), logs="l", resume_hint="",
     )  # fmt: skip
     console = Console(file=io.StringIO(), width=200, record=True)
     console.print(render_summary(ending))

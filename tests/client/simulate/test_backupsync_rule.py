@@ -35,7 +35,7 @@ def result(monkeypatch, **answer):
         ready=np.array([True, False, True]),
         surging=np.array([False, False, True]), iterations_left=99, slowdown=np.ones(3),
     )  # fmt: skip
-    detector = backupsync_rule(THRESHOLD, SHAPE).begin()
+    detector = backupsync_rule(THRESHOLD, SHAPE).new_detector()
     return asked, detector, detector.judge(window, state)
 
 
@@ -91,20 +91,20 @@ SHORT = JobShape(iterations=3600)
 def test_a_worker_is_replaced_after_a_restart_has_not_helped():
     result = score("persistent", TWO)
     assert [found.windows for found in result.found] == [pytest.approx(6.5, abs=0.5)] * 2
-    assert (result.steps, result.false_steps, result.futile_steps) == (4, 0, 0), (
+    assert (result.actions, result.false_positives, result.futile_actions) == (4, 0, 0), (
         "a restart and a replacement each"
     )
 
 
 def test_a_leak_is_cured_by_a_restart_alone():
     result = score("leak", TWO)
-    assert (len(result.delays()), result.steps, result.false_steps) == (2, 2, 0)
+    assert (len(result.delays()), result.actions, result.false_positives) == (2, 2, 0)
 
 
 def test_a_slowdown_that_follows_the_rank_is_eventually_left_alone():
     result = score("follows-rank", TWO)
     assert len(result.delays()) == 2
-    assert result.futile_steps == 2, "one replacement each, and no more"
+    assert result.futile_actions == 2, "one replacement each, and no more"
 
 
 def test_more_stragglers_than_backups_are_handled_faster_which_saves_half_the_time():
@@ -119,12 +119,12 @@ def test_more_stragglers_than_backups_are_handled_faster_which_saves_half_the_ti
 )
 def test_no_worker_is_replaced_without_a_permanent_slowdown(name):
     result = score(name, TWO, SHORT)
-    assert (result.steps, result.found) == (0, ())
+    assert (result.actions, result.found) == (0, ())
 
 
 def test_lost_scrapes_delay_detection_without_false_positives():
     whole, lossy = score("double", TWO), score("double", TWO, lost=0.3)
     assert lossy.found_share == whole.found_share == 1.0
     assert sum(lossy.delays()) > sum(whole.delays())
-    assert score("bursts", TWO, lost=0.3).steps == 0
-    assert score("double", TWO, lost=0.99).steps == 0, "without metrics there is no remediation"
+    assert score("bursts", TWO, lost=0.3).actions == 0
+    assert score("double", TWO, lost=0.99).actions == 0, "without metrics there is no remediation"

@@ -49,8 +49,8 @@ def test_ours_is_the_rule_that_the_job_would_get(settings, uses_break_even, othe
     ours = backupsync_rule(spec, SMALL)
     second = other_backupsync_rule(spec, SMALL)
     assert (ours.name, second.name) == ("ours", other)
-    assert isinstance(ours.begin(), BreakEvenDetector) == uses_break_even
-    assert isinstance(second.begin(), BreakEvenDetector) != uses_break_even
+    assert isinstance(ours.new_detector(), BreakEvenDetector) == uses_break_even
+    assert isinstance(second.new_detector(), BreakEvenDetector) != uses_break_even
 
 
 def test_the_block_of_a_dropped_worker_has_only_its_timed_steps(world):
@@ -84,7 +84,7 @@ def test_two_slow_workers_are_replaced_in_one_stop_without_knowing_their_slowdow
     for _ in simulation.run():
         pass
     [score] = simulation.scores()
-    assert (score.steps, score.false_steps, simulation.world.stops[0]) == (2, 0, 1)
+    assert (score.actions, score.false_positives, simulation.world.stops[0]) == (2, 0, 1)
     lost_before_stop = score.seconds - score.seconds_healthy - SHORT.surge_seconds
     loss_per_block = BLOCK * 0.4 * 2.0
     assert 0 <= lost_before_stop - PRICE_MULTIPLE * SHORT.surge_seconds <= loss_per_block
@@ -102,13 +102,13 @@ def test_a_worker_that_a_backup_hides_is_replaced():
     shape = SHORT._replace(backups=1)
     ours, never = simulate(slow_job(10.0, 1), [backupsync_rule(SPEC, shape), NEVER], shape)
     assert never.time_ratio < 1.02
-    assert (ours.steps, ours.false_steps) == (1, 0)
+    assert (ours.actions, ours.false_positives) == (1, 0)
 
 
 def test_nothing_is_replaced_while_the_scrapes_are_lost():
     setting = slow_job(1.4, 1, restarts_all=True, lost_scrapes=1.0)
     [score] = simulate(setting, [backupsync_rule(SPEC, SHORT)], SHORT)
-    assert (score.steps, score.found_share) == (0, 0)
+    assert (score.actions, score.found_share) == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -118,13 +118,13 @@ def test_nothing_is_replaced_while_the_scrapes_are_lost():
 def test_a_job_with_slow_machines_takes_little_longer_than_on_healthy_ones(name, goal):
     ours, never = scores(name, SMALL, 1, NEVER)
     assert ours.time_ratio <= goal < never.time_ratio
-    assert ours.false_steps == 0
+    assert ours.false_positives == 0
 
 
 @pytest.mark.parametrize("name", ["even", "uneven"])
 def test_a_healthy_job_replaces_nothing(name):
     [ours] = scores(name, SMALL, 2)
-    assert ours.steps == 0
+    assert ours.actions == 0
 
 
 @pytest.mark.parametrize("name", ["mild-episodes", "long-episodes", "short-episodes", "rank-1.4"])

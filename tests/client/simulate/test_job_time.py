@@ -37,7 +37,7 @@ ONCE = Rule("once", "replaces rank 0 after the first window", ReplacesRankZeroOn
 def test_a_group_is_replaced_in_one_stop():
     never, oracle = simulate(job(slow(2.0, 1, 3)), [NEVER, ORACLE], SHAPE)
     assert never.time_ratio == pytest.approx(2.0)
-    assert oracle.steps == 2
+    assert oracle.actions == 2
     assert oracle.job_seconds == (pytest.approx(10 * 2 + SHAPE.surge_seconds + 90),)
     assert oracle.seconds_healthy == pytest.approx(100)
 
@@ -67,7 +67,7 @@ def test_a_replacement_leaves_its_episode_behind_but_meets_later_ones():
     later = Episode(rank=0, begin=110.0, end=130.0, factor=2.0)
     [score] = simulate(job(episodes=((current, later),)), [ONCE], SHAPE)
     assert score.seconds == pytest.approx(20 * 2 + SHAPE.surge_seconds + 80)
-    assert score.false_steps == 1
+    assert score.false_positives == 1
 
 
 def test_a_stop_does_not_end_the_episodes_of_other_machines():
@@ -88,7 +88,7 @@ def test_episodes_follow_their_pattern():
 @pytest.mark.parametrize(("setting", "false_positives"), [({}, 1), ({"straggler_factor": ANY_SLOWDOWN}, 0)])
 def test_the_scenario_decides_whether_a_slightly_slow_worker_is_a_straggler(setting, false_positives):
     [score] = simulate(job(slow(1.15, 0), **setting), [ONCE], SHAPE)
-    assert (score.false_steps, len(score.found)) == (false_positives, 1 - false_positives)
+    assert (score.false_positives, len(score.found)) == (false_positives, 1 - false_positives)
 
 
 @pytest.mark.parametrize("scenario", BREAK_EVEN_SCENARIOS, ids=lambda scenario: scenario.name)

@@ -52,14 +52,14 @@ def test_a_worker_replaced_before_its_onset_is_not_a_straggler():
 )
 def test_actions_are_false_positive_ineffective_or_correct(slowdown, after, replaces, false, futile):
     ledger = ScoreKeeper(0, {})
-    ledger.step(slowdown, after, replaces=replaces)
-    assert (ledger.steps, ledger.false_steps, ledger.futile_steps) == (1, false, futile)
+    ledger.count_action(slowdown, after, replaces=replaces)
+    assert (ledger.actions, ledger.false_positives, ledger.futile_actions) == (1, false, futile)
 
 
 def score(**changed):
     result = {
         "scenario": "x", "rule": "r", "jobs": 2, "iterations": 2000, "workers": 5, "seconds": 3600.0,
-        "seconds_without": 4000.0, "false_steps": 3, "futile_steps": 0, "steps": 4, "found": (),
+        "seconds_without": 4000.0, "false_positives": 3, "futile_actions": 0, "actions": 4, "found": (),
     }  # fmt: skip
     return Score(**{**result, **changed})
 
@@ -76,7 +76,7 @@ def test_rates_follow_from_counts():
 
 def test_scores_add_up():
     result = total([score(), score(seconds=3000.0, found=(Detection(job=0, rank=0),))], ALL)
-    assert (result.jobs, result.iterations, result.false_steps, result.seconds) == (4, 4000, 6, 6600.0)
+    assert (result.jobs, result.iterations, result.false_positives, result.seconds) == (4, 4000, 6, 6600.0)
     assert result.saved == pytest.approx(1 - 6600 / 8000)
     assert len(result.found) == 1
 

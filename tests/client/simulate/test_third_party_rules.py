@@ -38,7 +38,7 @@ def state(count, slowdown=None, processes=None, surging=(), ready=None):
 def surged(name, *windows, **result):
     """Return the ranks that a rule replaces in the last window."""
     [rule] = [rule for rule in (*THIRD_PARTY_RULES, NEVER, ORACLE) if rule.name == name]
-    detector = rule.begin()
+    detector = rule.new_detector()
     return [detector.judge(one, state(len(one.busy), **result)) for one in windows][-1].surge
 
 
@@ -68,7 +68,7 @@ def test_dlrover_needs_two_windows():
 def test_dlrover_resets_for_a_new_process():
     slow = window([*EQUAL, 2.1])
     [rule] = [rule for rule in THIRD_PARTY_RULES if rule.name == "dlrover"]
-    detector = rule.begin()
+    detector = rule.new_detector()
     detector.judge(slow, state(10))
     assert detector.judge(slow, state(10, processes=[*[ProcessId()] * 9, ProcessId(2)])).surge == ()
 
@@ -116,7 +116,7 @@ def test_patience_needs_consecutive_windows_of_one_process():
     [nvrx] = [rule for rule in THIRD_PARTY_RULES if rule.name == "nvrx"]
     assert with_patience(nvrx, 1) is nvrx
     slow, well = window([*EQUAL, 2.0]), window([*EQUAL, 1.0])
-    detector = with_patience(nvrx, 3).begin()
+    detector = with_patience(nvrx, 3).new_detector()
     result = [detector.judge(one, state(10)).surge for one in (slow, slow, well, slow, slow, slow, slow)]
     assert result == [(), (), (), (), (), (9,), (9,)]
     after = [

@@ -168,7 +168,6 @@ def checkpoints(
 
 
 def _local_runs(jobs: LocalBackend, job: str, remove: list[str] | None, image: str | None) -> list[Run]:
-    """List the checkpoints of a local job, which unlike a cluster job has no earlier runs."""
     if remove:
         raise BackupSyncError(
             f"--remove {remove[0]}: a local job keeps no checkpoints of earlier jobs; to delete this one's, "

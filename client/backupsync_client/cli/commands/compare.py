@@ -66,7 +66,6 @@ def compare_jobs(
 
 
 def _unwrapped_lines(table: Table) -> list[str]:
-    """Render a table as lines, regardless of the terminal's width."""
     console = LiteralConsole(width=1000, color_system=None)
     with console.capture() as captured:
         console.print(table)
@@ -167,7 +166,6 @@ def _table(runs: list[ComparedRun], *, examples: bool = False) -> Table:
 
 
 def _setting(value: Any) -> Text:
-    """Format a job's setting for a table cell, as a manifest would spell it; a dash for None."""
     if value is None:
         return Text("–")
     return Text(printable(value) if isinstance(value, str) else json.dumps(value))

@@ -40,7 +40,7 @@ class EventFile:
             self._writer = EventFileWriter(str(place), filename_suffix=_SUFFIX)
         except OSError as error:
             raise BackupSyncError(f"--tensorboard {place}: cannot be written: {error.strerror}") from error
-        self._until: dict[str, int] = {}
+        self._last_written: dict[str, int] = {}
         """For each kind of metric sample, the last iteration that was written to the event file."""
         self._resumes: set[tuple[int, int]] = set()
         """The (epoch, iteration) of each resume in the trace so far."""
@@ -58,14 +58,14 @@ class EventFile:
                 started = line.started
             elif isinstance(line, Resumed):
                 resumes.add((line.epoch, line.iteration))
-        if self._until and (new_resumes := resumes - self._resumes):
+        if self._last_written and (new_resumes := resumes - self._resumes):
             kept = min(iteration for _, iteration in new_resumes)
             self._restart_at(kept + 1)
-            self._until = {kind: min(last, kept) for kind, last in self._until.items()}
+            self._last_written = {kind: min(last, kept) for kind, last in self._last_written.items()}
         self._resumes |= resumes
         for sample in metric_samples(read_trace(trace)):
-            if sample.iteration > self._until.get(sample.kind, -1):
-                self._until[sample.kind] = sample.iteration
+            if sample.iteration > self._last_written.get(sample.kind, -1):
+                self._last_written[sample.kind] = sample.iteration
                 values = [Summary.Value(tag=name, simple_value=value) for name, value in sample.named()]
                 wall_time = started + sample.seconds
                 self._writer.add_event(

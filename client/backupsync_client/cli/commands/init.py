@@ -40,7 +40,6 @@ _DESCRIPTIONS: Final = {
     Template.TRAINER: "a script with Hugging Face's Trainer, in DDP mode",
     Template.LIGHTNING: "a Lightning script, in DDP mode",
 }
-"""The description of each template in the menu of `backupsync init`, in the order of that menu."""
 _MANIFESTS: Final = {
     Template.PROGRAM: "program.yaml",
     Template.DDP: "ddp.yaml",
@@ -106,7 +105,6 @@ def init(
 
 
 def _refuse_to_overwrite(directory: Path) -> None:
-    """Raise BackupSyncError if the directory already has a train.py or a job.yaml."""
     if taken := [str(directory / name) for name in (_SCRIPT, _MANIFEST) if os.path.lexists(directory / name)]:
         raise BackupSyncError(
             f"{' and '.join(taken)} would be overwritten; name another directory, as in "
@@ -115,7 +113,6 @@ def _refuse_to_overwrite(directory: Path) -> None:
 
 
 def _ask_for_template() -> Template:
-    """Ask which example to write, until the answer is on the menu. Raises BackupSyncError at EOF."""
     answers = {"": Template.PROGRAM}
     print_text("Which example do you want to start from?\n")
     for number, (template, description) in enumerate(_DESCRIPTIONS.items(), start=1):
@@ -170,7 +167,6 @@ def _write(directory: Path, texts: dict[str, str]) -> None:
 
 
 def _next_steps(directory: Path, template: Template) -> str:
-    """Return the commands that `init` suggests next: to install what is missing, and train the example."""
     packages = [name.replace("-", "_") for name in _REQUIREMENTS.get(template, ())]
     place = shlex.quote(f"./{directory}" if str(directory).startswith("-") else str(directory))
     run_options = " --standalone" if template is Template.DDP else ""
@@ -189,5 +185,4 @@ def _next_steps(directory: Path, template: Template) -> str:
 
 
 def _install_command(extras: list[str], *modules: str) -> list[str]:
-    """Return a list with the pip command that installs `extras`, or [] if all `modules` are installed."""
     return [] if all(map(find_spec, modules)) else [f"pip install '/path/to/backupsync[{','.join(extras)}]'"]

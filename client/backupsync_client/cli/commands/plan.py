@@ -169,7 +169,6 @@ def _check_numbers(noise_scale: float | None, exchange: float | None, link: floa
 def _analyze(
     jobs: Backend, job: str | None, trace: Path | None, virtual: Path | None, settings: list[str] | None
 ) -> TraceStats:
-    """Return the statistics of a trace file, an existing job, or a trial run of a manifest."""
     if job is not None and any(mark in job for mark in "./"):  # job names contain neither character
         return _measure_trial(Path(job), parse_overrides(settings, None), virtual)
     if virtual is not None or settings:

@@ -97,7 +97,7 @@ def _require_measurements(run: TraceStats, network: Network) -> None:
     option = (
         f"--exchange {network.exchange:g}" if network.gigabits is None else f"--link {network.gigabits:g}"
     )
-    if run.computing is None:
+    if run.without_transfers is None:
         raise BackupSyncError(
             f"{option}: cannot be applied, because the analyzed run did not measure compute time separately "
             "from communication; analyze a run that was made without --virtual"
@@ -112,12 +112,12 @@ def _require_measurements(run: TraceStats, network: Network) -> None:
 def _advise_shards(run: TraceStats, network: Network) -> ShardAdvice | None:
     """Recommend a number of parameter server shards. None if the model's size or the network is unknown."""
     model = _exchange_model(run, network)
-    if model is None or run.computing is None:
+    if model is None or run.without_transfers is None:
         return None
     working_seconds = run.stats.working_seconds
     # A job with local steps may not need them any more, if it gets enough shards for its shorter iterations.
     shortest_exchange = min(map(model.seconds, model.useful_shards))
-    at_best = with_exchange(run.computing, shortest_exchange, network.machines)
+    at_best = with_exchange(run.without_transfers, shortest_exchange, network.machines)
     steps_advice = _advise_steps(run, at_best, network.machines)
     return model.advise(
         working_seconds,
@@ -149,6 +149,6 @@ def _planned_stats(run: TraceStats, network: Network, sharding: ShardAdvice | No
     exchange = network.exchange if sharding is None else sharding.recommended.exchange_seconds
     keeps_shards = sharding is None or sharding.recommended is sharding.current
     is_as_run = network.measured and keeps_shards and network.machines == len(run.stats.times)
-    if exchange is None or run.computing is None or is_as_run:
+    if exchange is None or run.without_transfers is None or is_as_run:
         return run.stats
-    return with_exchange(run.computing, exchange, network.machines)
+    return with_exchange(run.without_transfers, exchange, network.machines)

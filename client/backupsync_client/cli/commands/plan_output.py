@@ -57,7 +57,6 @@ def _lines(plan: Plan) -> Iterator[str]:
 
 
 def _splits(plan: Plan) -> Iterator[str]:
-    """Yield the table of ways to split the machines into workers and backups, the recommended one first."""
     best = plan.recommended
     current = plan.current
     rate_heading = "" if best.learning_rate is None else "  learning rate"
@@ -82,7 +81,6 @@ def _rows(plan: Plan) -> list[Split]:
 
 
 def _best_split(plan: Plan) -> Iterator[str]:
-    """Yield sentences on whether backup workers help the job, and whether to change their number."""
     advice = plan.advice
     best = plan.recommended
     current = plan.current
@@ -110,7 +108,6 @@ def _best_split(plan: Plan) -> Iterator[str]:
 
 
 def _balancing(plan: Plan) -> Iterator[str]:
-    """Yield any advice to give slow workers smaller batches, and how that compares with backup workers."""
     advice = plan.advice
     if plan.run.balancing is None or advice.balancing is None:
         return
@@ -165,7 +162,6 @@ def _marks(row: object, best: object, current: object) -> str:
 
 
 def _failover(plan: Plan) -> Iterator[str]:
-    """Yield advice on how a job with shards survives a lost machine."""
     spec = plan.spec
     if spec.has_program_optimizer and not spec.aggregation.shard_replicas:
         yield "\nIf the program's optimizer couples its tensors, as Lamb does, the job cannot have shards."
@@ -204,7 +200,6 @@ def _local_steps(plan: Plan, steps_advice: LocalStepsAdvice) -> Iterator[str]:
 
 
 def _network_hint(run: TraceStats, network: Network) -> str:
-    """Return a note on how the communication time was estimated and how to override it, or ""."""
     if not run.stats.working_seconds or network.exchange is not None:
         return ""
     if network.gigabits is not None:

@@ -62,7 +62,6 @@ def _shard_fields(shards: int, spec: JobSpec) -> dict[str, object]:
 
 
 def _instead_of_auto_shards(plan: Plan) -> dict[str, object]:
-    """Return the fields that replace `shards: Auto`, if the advice is another number."""
     if plan.advice.sharding is None and not plan.drops_shards:
         return {}
     if plan.keeps_auto_shards:
@@ -156,7 +155,6 @@ def _rate(best: Split, spec: JobSpec) -> dict[str, object]:
 
 
 def _needs_adaptive_scaling(training: TrainingSpec) -> bool:
-    """Whether the job uses `scaling: Adaptive`, or has rates that a new `optimizer.lr` would not change."""
     return training.scaling is Scaling.ADAPTIVE or _has_further_rates(training)
 
 

@@ -271,7 +271,6 @@ def _training_summary(spec: JobSpec) -> str:
 
 
 def _read(source: JobSource, text: str, dry_run: bool, standalone: bool) -> BackupSyncJob:
-    """Read and validate the manifest `text`. With `dry_run`, print it and exit."""
     if is_script(source.file) and not is_file(source.file):
         raise BackupSyncError(f"{source.file}: no such script in {Path.cwd()}")
     job = read_job(source.manifest, source.changes, text)
@@ -356,10 +355,10 @@ def _run(prepared: PreparedJob, outputs: Outputs, options: RunOptions, quiet: bo
     finally:
         observer.close()
         outputs.finish()
-    ending = outputs.ending(engine.job, status, _resume_hint(prepared))
+    summary = outputs.summary(engine.job, status, _resume_hint(prepared))
     # Do not wrap lines in redirected output, so that it can be searched.
     console = LiteralConsole(stderr=True, width=None if sys.stderr.isatty() else 1000)
-    console.print(render_summary(ending))
+    console.print(render_summary(summary))
     if outputs.problem:
         print_message(outputs.problem)
     if status.phase == "Succeeded":
@@ -393,7 +392,6 @@ def _observer(prepared: PreparedJob, quiet: bool) -> Observer:
 
 
 def _origin(prepared: PreparedJob) -> str:
-    """Return a phrase such as "its latest checkpoint" for the message on where a job resumes from."""
     spec = prepared.directory.read_job().spec
     if (iteration := due_resume_iteration(spec, prepared.settings.checkpoint_directory)) is not None:
         return f"its checkpoint of iteration {iteration}, and abandoning the later ones"

@@ -49,8 +49,6 @@ _NODES: Final = re.compile(r"(?:(?P<count>[1-9]\d{0,3})x)?(?P<slowdown>\d+(?:\.\
 
 
 class _Request(NamedTuple):
-    """The options, and what the manifest adds to them."""
-
     options: SimulationOptions
     spec: JobSpec | None
     stragglers: StragglerSpec
@@ -157,7 +155,6 @@ def _cluster_scenarios(
 
 
 def _own_scenario(options: ClusterOptions, request: _Request) -> ClusterScenario:
-    """Build the scenario of `--nodes`. Raises BackupSyncError if the job does not fit."""
     step_seconds = request.step_seconds
     job = Job(
         workers=request.workers or Job().workers, backups=request.backups or 0, step_seconds=step_seconds

@@ -235,7 +235,6 @@ def _flags(target: ClusterBackend, job: Job) -> str:
 
 @contextmanager
 def _upload_progress(archive: bytes | None) -> Iterator[UploadProgress | None]:
-    """Yield a callback that shows how much of a project's archive is uploaded; None without an archive."""
     if archive is None:
         yield None
         return

@@ -190,7 +190,6 @@ def _oidc_authorization(context: Context) -> str:
 
 
 def _refresh_if_expired(settings: dict[str, str], context: Context) -> None:
-    """Refresh an expired OIDC id-token in `settings`."""
     from kubernetes import client, config  # noqa: PLC0415 -- slow
 
     before = dict(settings)

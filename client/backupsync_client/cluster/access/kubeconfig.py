@@ -98,7 +98,6 @@ class Context(Struct, frozen=True, kw_only=True):
     user: User
     user_name: str = ""
     user_file: Path = Path()
-    """The kubeconfig file whose `users` list has this context's user."""
 
 
 class _ContextEntry(Struct, frozen=True):
@@ -231,7 +230,6 @@ def _default_path() -> Path:
 
 
 def _existing(source: str) -> list[Path]:
-    """Return the files that exist in `source`, a path or a list of paths as in $KUBECONFIG."""
     parts = source.split(os.pathsep)
     # kubectl does not expand `~`, so that is tried only if no file is found without it.
     for names in ([source], parts, [*map(os.path.expanduser, parts)]):

@@ -96,7 +96,6 @@ def build_archive(project: Project, limit: int | None = None) -> bytes:
 
 
 def _fits_items(project: Project) -> bool:
-    """Whether a project's files can be stored as separate keys of a ConfigMap, without an archive."""
     paths = [file.path for file in project.files]
     has_valid_paths = all(
         path.isprintable() and len(path) < _PATH_LENGTH_LIMIT and not path.startswith("..") for path in paths

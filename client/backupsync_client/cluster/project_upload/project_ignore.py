@@ -126,7 +126,6 @@ def _git(directory: Path, *arguments: str, names: Iterable[str] = ()) -> str:
 
 
 def _repository_rules(top: Path) -> IgnoreRules:
-    """Return a work tree's ignore rules from the user's global ignore file and from .git/info/exclude."""
     git_directory = top / (_read(top / ".git").removeprefix("gitdir:").strip() or ".git")
     git_directory /= _read(git_directory / "commondir").strip()
     home = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
@@ -177,7 +176,6 @@ def _translate(piece: str) -> str:
 
 
 def _translate_brackets(piece: str) -> str:
-    """Return the regular expression for a set of characters, such as `[a-z]` or `[![:digit:]]`."""
     negation = "^" if piece[1] in "!^" else ""
     inside = piece[2:-1] if negation else piece[1:-1]
     members = ""

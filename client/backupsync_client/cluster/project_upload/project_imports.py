@@ -50,7 +50,6 @@ def is_local(path: Path) -> bool:
 
 
 def _with_imports(files: list[Path], root: Path) -> dict[Path, Path]:
-    """Return `files` and the modules in `root` that they import, also indirectly, by relative path."""
     seen: set[str] = set()
     for file in files:  # the list grows
         for name in sorted(set(_imported_names(file)) - seen):

@@ -74,7 +74,6 @@ class Project(NamedTuple):
     files: tuple[ProjectFile, ...]
     empty_directories: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
-    """Messages for the user about which files were left out of the upload, and why."""
     omissions: tuple[str, ...] = ()
     """Those of the notes that name files which the filter has left out, such as git-ignored ones."""
 

@@ -48,7 +48,6 @@ class Selection(NamedTuple):
     work_tree: bool = True
     """Whether to upload the git work tree around the program by default, without `--project`."""
     requirement_files: Collection[str] = ()
-    """The names of the files that `--requirements` has read."""
 
     @property
     def root(self) -> Path | None:
@@ -129,8 +128,6 @@ def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> 
 
 
 class _Selector:
-    """Chooses the files of one upload. It only reads the project."""
-
     def __init__(self, root: Path, manifest: Path, program: ProgramSpec, selection: Selection) -> None:
         self._manifest = manifest
         self._root = root
@@ -235,7 +232,6 @@ class _Selector:
         )
 
     def _project(self, files: _Files, scan: Scan, *notes: str) -> Project:
-        """Return the upload of `files`, which `scan` found. Raises BackupSyncError if it is too large."""
         left_out = {
             name: why
             for name, why in scan.left_out.items()
@@ -287,7 +283,6 @@ def _omission_notes(left_out: Mapping[str, Omission], files: _Files) -> Iterator
 
 
 def _exception_notes(left_out: Mapping[str, Omission], files: _Files) -> Iterator[str]:
-    """Yield a note for each reason that lists the `files` which are uploaded in spite of it."""
     for reason, names in _by_reason(left_out):
         directories = tuple(name for name in names if name.endswith("/"))
         if kept := [name for name in files if name in names or name.startswith(directories)]:

@@ -142,7 +142,6 @@ def _waiting_for(job: Object) -> str:
 
 
 def _check_claim(connection: Connection, job: Object) -> None:
-    """Raise ClusterError if the upload's PersistentVolumeClaim has neither a StorageClass nor a volume."""
     name = names.upload_name(job["metadata"]["name"])
     with suppress(Forbidden):
         claim = find_object(connection, connection.namespace, "PersistentVolumeClaim", name)
@@ -181,7 +180,6 @@ def _send(connection: Connection, job: Object, pod: Object, archive: bytes, prog
 
 
 def _delete(connection: Connection, job: Job) -> bool:
-    """Delete a job whose project upload has failed or was interrupted; return whether that worked."""
     with suppress(ClusterError):
         request_deletion(connection, job)
         return True

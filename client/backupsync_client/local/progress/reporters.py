@@ -51,7 +51,6 @@ class _Reporter(Display, Observer):
         self._last_whole_warnings: dict[str, Event] = {}
 
     def show(self, snapshot: Snapshot) -> None:
-        """Show the new output, and the job's state unless the program is in the middle of a line."""
         self._output.write(snapshot.output)
         if self._output.is_drawing and not snapshot.stopping:
             return
@@ -61,7 +60,6 @@ class _Reporter(Display, Observer):
         self.update(phase, line, lambda height: render_live(snapshot, max(3, height - _OTHER_LINES)))
 
     def show_event(self, event: Event) -> None:
-        """Show an event, unless it is routine, or its error was already shown or is left to the summary."""
         is_routine = event.kind == "Normal" and event.reason in _ROUTINE
         if is_routine or event.reason == reasons.PROGRAM_REFUSED:
             return

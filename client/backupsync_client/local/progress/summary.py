@@ -28,8 +28,7 @@ from backupsync_client.local.state_directory import has_checkpoint, latest_check
 from backupsync_client.relevance import current_breakdown, without_minor_remedies
 from backupsync_client.status_view import WrappedFields, device_line, heading, render_job_time
 
-_ROWS = 40
-"""The most workers that the table in a run's final summary lists."""
+_MAX_WORKER_ROWS = 40
 _STOPPED_SCRIPT = (
     "stopping the job also ends the script's training loop, so the code after the loop runs with an "
     "unfinished model and may be killed; put code that saves a result under `if session.succeeded:`"
@@ -46,9 +45,8 @@ class RunSummary(Struct, frozen=True, kw_only=True):
     trace: str
     report_path: Path
     logs: str
-    go_on: str
-    """Tells the user how to resume a job that was stopped."""
-    place: str = "--local"
+    resume_hint: str
+    flags: str = "--local"
     """The options with which suggested commands find the job: `--local`, and maybe `--state-dir`."""
 
 
@@ -98,7 +96,6 @@ def _is_trace_cut(summary: RunSummary) -> bool:
 
 
 def _untrained(summary: RunSummary) -> list[Text]:
-    """Return the line on the examples that a DDP job has not trained on, if the job has trained."""
     progress = summary.status.progress
     untrained = progress.untrained if progress else None
     report = summary.report
@@ -132,7 +129,7 @@ def _headline(summary: RunSummary) -> Text:
         message = status.evaluation_problem.strip().splitlines()[-1]
         text.append(f"\nthe latest evaluation has no result: {message}", "yellow")
     if phase == "Stopped":
-        return text.append(f"; {summary.go_on}").append(_resume_point(summary, iterations))
+        return text.append(f"; {summary.resume_hint}").append(_resume_point(summary, iterations))
     for condition in status.conditions:
         if condition.type == phase and condition.status == "True" and condition.reason != reasons.COMPLETED:
             text.append(f"\n{condition.reason}: {condition.message}")
@@ -140,7 +137,6 @@ def _headline(summary: RunSummary) -> Text:
 
 
 def _resume_point(summary: RunSummary, iterations: int) -> Text:
-    """Return a warning if a stopped job's last checkpoint is older than its completed `iterations`."""
     progress = summary.status.progress
     if summary.job.spec.is_ddp:
         return Text()
@@ -207,7 +203,10 @@ def _workers(report: Report) -> RenderableType:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim", show_edge=False)
     refused = any(worker.refused for worker in report.workers)
     skipped = any(worker.skipped for worker in report.workers)
-    rows = [_worker_cells(worker, refused=refused, skipped=skipped) for worker in report.workers[:_ROWS]]
+    rows = [
+        _worker_cells(worker, refused=refused, skipped=skipped)
+        for worker in report.workers[:_MAX_WORKER_ROWS]
+    ]
     if any(worker.batch_size for worker in report.workers):
         for row, worker in zip(rows, report.workers, strict=False):
             row["batch size"] = str(worker.batch_size or "–")
@@ -215,9 +214,11 @@ def _workers(report: Report) -> RenderableType:
         table.add_column(title, justify="right", no_wrap=True)
     for row in rows:
         table.add_row(*row.values())
-    if len(report.workers) <= _ROWS:
+    if len(report.workers) <= _MAX_WORKER_ROWS:
         return table
-    return Group(table, Text(f"… and {len(report.workers) - _ROWS} more; see the report", style="dim"))
+    return Group(
+        table, Text(f"… and {len(report.workers) - _MAX_WORKER_ROWS} more; see the report", style="dim")
+    )
 
 
 def _worker_cells(worker: WorkerReport, *, refused: bool, skipped: bool) -> dict[str, str]:
@@ -237,14 +238,12 @@ def _worker_cells(worker: WorkerReport, *, refused: bool, skipped: bool) -> dict
 
 
 def _idle_workers(report: Report, total: int) -> Iterator[Text]:
-    """Yield a line that names those of the `total` workers that never sent a gradient."""
     if idle := set(range(total)) - {worker.rank for worker in report.workers}:
         who = name_workers(idle)
         yield Text(f"{who} sent no gradient before the run ended", style="dim")
 
 
 def _missing_workers(report: Report) -> Iterator[Text]:
-    """Yield a line on how many iterations ran while workers were missing, and how long those took."""
     if not (redistribution := report.redistribution):
         return
     usual_seconds = redistribution.usual_mean_seconds
@@ -258,7 +257,6 @@ def _missing_workers(report: Report) -> Iterator[Text]:
 
 
 def _data_shards(report: Report) -> Iterator[Text]:
-    """Yield a line on a stream's data shards, if any was handed over."""
     if not (shards := report.data_shards) or not shards.handovers:
         return
     inexact = f" ({count(shards.inexact_handovers)} inexact)" if shards.inexact_handovers else ""
@@ -289,7 +287,6 @@ def _labelled(name: str, message: str, style: str = "") -> Text:
 
 
 def _cluster_memory(summary: RunSummary) -> list[Text]:
-    """Return advice on the memory to request on a cluster, unless the manifest requests enough."""
     needs = summary.status.memory_needs
     if needs is None or needs.is_tiny:
         return []
@@ -308,7 +305,7 @@ def _output_paths(summary: RunSummary) -> Iterator[tuple[str, str]]:
         yield "trace", summary.trace
     yield "logs", summary.logs
     if summary.job.spec.is_ddp:
-        command = f"backupsync logs {summary.job.metadata.name} {summary.place} --all"
+        command = f"backupsync logs {summary.job.metadata.name} {summary.flags} --all"
         yield "", f"for the output of all ranks: {command}"
 
 

@@ -44,7 +44,6 @@ class DdpTraining(Training):
         self._exit_at = math.inf
         """When the stopping ranks will have saved their checkpoint and exited."""
         self._kill_at = math.inf
-        """When the grace period of the stopping ranks ends."""
 
     @override
     def apply(self, desired: Desired) -> None:

@@ -25,7 +25,6 @@ class Job(NamedTuple):
     is_ddp: bool = False
     resumes: bool = True
     saves_on_sigterm: bool = True
-    """Whether the DDP script saves a checkpoint when it is stopped, as in `spec.program.savesOnSigterm`."""
     below_quorum: BelowQuorum = BelowQuorum.WAIT
     """Only the simulation of spot machines models the step time with fewer than N workers."""
     stragglers: StragglerSpec = StragglerSpec()

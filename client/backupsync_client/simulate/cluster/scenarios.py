@@ -13,7 +13,6 @@ from backupsync_client.simulate.job_model import ProgressCallback, ignore_progre
 from backupsync_client.simulate.scenarios import JITTER, UNEVEN
 
 CLUSTER: Final = "cluster"
-"""The scenario name that selects all of `CLUSTER_SCENARIOS`, which run on a cluster with limited nodes."""
 
 
 class ScenarioResult(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -39,7 +38,7 @@ class ClusterScenario(NamedTuple):
     """A named scenario to simulate: a job, and a cluster with given nodes, speeds and quota."""
 
     name: str
-    what: str
+    description: str
     cluster: Cluster
     job: Job = Job()
     has_uneven_batches: bool = False
@@ -55,7 +54,7 @@ class ClusterScenario(NamedTuple):
         seconds_without = sum(job.seconds_without for job in finished)
         return ScenarioResult(
             scenario=self.name,
-            description=self.what,
+            description=self.description,
             ddp=self.job.is_ddp,
             workers=self.job.workers,
             backup_workers=self.job.backups,

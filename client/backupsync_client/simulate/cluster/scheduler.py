@@ -52,7 +52,6 @@ class Cluster(Struct, frozen=True, kw_only=True, rename="camel"):
 
     nodes: tuple[Node, ...]
     slots: int = 1
-    """How many worker pods, or pods of other jobs, fit on each node."""
     quota: int | None = None
     """How many pods the namespace's ResourceQuota allows; None without one."""
     competing_pods: tuple[CompetingPod, ...] = ()
@@ -122,7 +121,6 @@ class Scheduler:
         self._pulled_at: dict[str, float] = {}
         self._next_index = len(cluster.nodes)
         self._ready_at: dict[str, float] = {}
-        """For each node that the autoscaler is adding, the time at which it becomes ready."""
         self._last_used: dict[str, float] = {}
         """For each node that the autoscaler has added, when it last had a pod, or else became ready."""
 

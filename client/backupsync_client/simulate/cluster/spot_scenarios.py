@@ -17,7 +17,6 @@ from backupsync_client.simulate.cluster.spot_simulation import (
 )
 
 SPOT: Final = "spot"
-"""The scenario name that selects all of `SPOT_SCENARIOS`, which run on spot machines."""
 PULL_SECONDS: Final = 120.0
 """The time from when a new machine is paid for until a worker's process starts on it."""
 _JOB: Final = Job(
@@ -54,7 +53,7 @@ class SpotScenario(NamedTuple):
     """A job whose machines come from a spot market."""
 
     name: str
-    what: str
+    description: str
     market: SpotMarket
     job: Job
 
@@ -68,7 +67,7 @@ class SpotScenario(NamedTuple):
         paid_seconds = sum(job.paid_seconds for job in jobs)
         return SpotResult(
             scenario=self.name,
-            description=self.what,
+            description=self.description,
             policy=self.job.below_quorum,
             workers=self.job.workers,
             backup_workers=self.job.backups,

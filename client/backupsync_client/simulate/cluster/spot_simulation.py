@@ -116,16 +116,12 @@ def takes_both_copies(
 
 
 class _Write(NamedTuple):
-    """A checkpoint that is being written."""
-
     trained: tuple[float, float]
     ends_at: float
     is_in_background: bool
 
 
 class _SpotRun:
-    """Simulates one job on spot machines, and adds up the machine time that it pays for and trains in."""
-
     def __init__(self, job: Job, pull_seconds: float, choose: random.Random) -> None:
         self._job = job
         self._choose = choose

@@ -40,7 +40,6 @@ class Training(ABC):
         self._job = job
         self._pods = pods
         self._members: dict[tuple[int, int], Member] = {}
-        """The workers that have joined, by rank and attempt."""
         self._is_candidate: dict[tuple[int, int], bool] = {}
         """By rank and attempt, whether a desired worker is a replacement that has yet to take over."""
         self._failure = reasons.NONE
