@@ -114,7 +114,7 @@ def unpack(file: IO[bytes], sha256: str, directory: Path) -> None:
 
 def _verify(file: IO[bytes], sha256: str) -> None:
     file.seek(0)
-    digest = hashlib.file_digest(file, "sha256")  # type: ignore[arg-type]
+    digest = hashlib.file_digest(file, "sha256")  # type: ignore[call-overload]
     file.seek(0)
     if digest.hexdigest() != sha256:
         raise BackupSyncError(
