@@ -42,7 +42,7 @@ class _Launch(Struct, frozen=True, kw_only=True, dict=True):
 
     job: str
     uid: str
-    """The job's UID. The aggregator admits only peers whose handshake names the same one."""
+    """The aggregator admits only peers whose handshake names the same one."""
     manifest: dict[str, Any]
     """The job's manifest, with the defaults that the backend has resolved."""
     key_file: str
@@ -67,17 +67,13 @@ class _Launch(Struct, frozen=True, kw_only=True, dict=True):
 
     def key(self) -> bytes:
         """Read the job's secret key, with which its processes authenticate. Raises BackupSyncError."""
+        name = f"the file with the job's secret key, {self.key_file},"
         try:
             key = bytes.fromhex(Path(self.key_file).read_text(encoding="ascii").strip())
         except (OSError, ValueError) as error:
-            raise BackupSyncError(
-                f"the file with the job's secret key, {self.key_file}, cannot be read: {error}"
-            ) from error
+            raise BackupSyncError(f"{name} cannot be read: {error}") from error
         if len(key) != 32:
-            raise BackupSyncError(
-                f"the file with the job's secret key, {self.key_file}, contains {len(key)} bytes instead of "
-                "32"
-            )
+            raise BackupSyncError(f"{name} contains {len(key)} bytes instead of 32")
         return key
 
 
@@ -95,7 +91,6 @@ class WorkerLaunch(_Launch, frozen=True, kw_only=True):
     node: str = "local"
     """Local runs make up a new node for each replacement, so that injected slowdowns can select nodes."""
     program_directory: str = "."
-    """Directory that contains the entrypoint or script."""
     metrics_port: int | None = None
     """Port of /metrics; 0 picks a free one, and None disables it."""
     metrics_file: str | None = None
@@ -138,7 +133,6 @@ class PodGracePeriods(Struct, frozen=True, kw_only=True):
 
     aggregator: float
     shard: float | None = None
-    """The grace period of the parameter shards' pods, in seconds; None in a job without shards."""
     shard_from_template: bool = False
     """Whether their pod template sets it. If not, it is derived from `runPolicy.suspendGraceSeconds`."""
 
@@ -166,8 +160,7 @@ class AggregatorLaunch(ServerLaunch, frozen=True, kw_only=True):
     checkpoint_directory: str | None = None
     storage_field: str | UnsetType = UNSET
     """The name of the manifest field that sets the size of the checkpoint volume, if one does."""
-    grace_periods: PodGracePeriods | UnsetType = UNSET
-    """The termination grace periods of the aggregator's and the shards' pods. Unset outside Kubernetes."""
+    grace_periods: PodGracePeriods | UnsetType = UNSET  # only on a cluster
     http_host: str = "127.0.0.1"
     """Address of the HTTP server; "*" means all IPv4 and IPv6 addresses."""
     http_port: int = 0
@@ -177,8 +170,7 @@ class AggregatorLaunch(ServerLaunch, frozen=True, kw_only=True):
     trace_file: str | None = None
     trace_limit: int = 64 << 20
     """Maximum size of the trace in bytes; 0 disables it."""
-    replay_file: str | None = None
-    """The trace file of an earlier run that this job replays; None in a normal run."""
+    replay_file: str | None = None  # a trace
     injection: dict[str, Any] | None = None
     """The injection profile, for the trace's header."""
     virtual: bool = False
@@ -187,7 +179,6 @@ class AggregatorLaunch(ServerLaunch, frozen=True, kw_only=True):
     """Intra-op threads of every worker, for the trace's header."""
     threads: int = 1
     shard_endpoint: str | None = None
-    """The ZeroMQ endpoint on which the aggregator listens for its shards, if it has any."""
     shards_on_cluster: bool | UnsetType = UNSET
     """Whether a local job would have `shards: Auto` on a cluster, for which it estimates its memory."""
     project_archive: str | UnsetType = UNSET
@@ -231,15 +222,15 @@ def same_rank_remedy(launch: Launch) -> str:
     return remedy
 
 
-def hash_seed(environment: Mapping[str, str] = os.environ) -> str:
+def hash_seed() -> str:
     """Return the hash seed for a new job: the user's PYTHONHASHSEED if it is a number, else `HASH_SEED`."""
-    user_seed = environment.get(HASH_SEED_VARIABLE, "")
+    user_seed = os.environ.get(HASH_SEED_VARIABLE, "")
     return user_seed if user_seed.isdecimal() else HASH_SEED
 
 
-def pod_storage(environment: Mapping[str, str] = os.environ) -> int | None:
+def pod_storage() -> int | None:
     """Return how many bytes the pod may write before it is evicted; None if no limit applies."""
-    value = environment.get(STORAGE_VARIABLE, "")
+    value = os.environ.get(STORAGE_VARIABLE, "")
     return int(value) if value.isdecimal() else None
 
 
@@ -288,7 +279,5 @@ def _with_runtime_values(launch: WorkerLaunch, environment: Mapping[str, str]) -
     if not start.isdecimal():
         raise BackupSyncError(f"{START_VARIABLE} = {start!r}: must be a whole number, 0 or more")
     return structs.replace(
-        launch,
-        node=environment.get(NODE_VARIABLE) or launch.node,
-        start=max(launch.start, int(start)),
+        launch, node=environment.get(NODE_VARIABLE) or launch.node, start=max(launch.start, int(start))
     )

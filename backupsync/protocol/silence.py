@@ -11,7 +11,6 @@ class SilenceTimer:
 
     def __init__(self, now: float = 0.0) -> None:
         self.seconds = 0.0
-        """The silence since the last reset, without this process's own pauses."""
         self.checked_at = now
 
     def advance(self, now: float, longest_gap: float) -> float:

@@ -16,7 +16,6 @@ from backupsync.runtime.patches import Patch
 HANG_PREFIX: Final = "it is stuck in "
 """Prefix of the last line that a hung worker prints."""
 FATAL_PREFIX: Final = "Fatal Python error: "
-"""The words with which `faulthandler` begins its report of a crash."""
 _MODULES: Final = re.compile(r"\n*^(?:Extension modules: )?\S+(?:, \S+)* \(total: \d+\)$", re.MULTILINE)
 """Matches the list of extension modules after a crash, even if its start was cut off."""
 _C_STACK: Final = re.compile(r"\n*^Current thread's C stack trace.*(?:\n  .*)*", re.MULTILINE)

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Final
 
 _MISSING_ERRNOS: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
-"""The errors which say that a path leads to no file."""
 
 
 def exists(path: Path) -> bool:

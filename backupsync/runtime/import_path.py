@@ -21,8 +21,7 @@ _SHADOWABLE: Final = frozenset(
     | {"socketserver", "statistics", "wsgiref", "zoneinfo"}
 )
 """Standard modules that BackupSync loads but torch does not, so a plain PyTorch program may shadow them."""
-_programs: Final[set[str]] = set()
-"""The directories of the user's program that `prepend_import_path` has put first on `sys.path`."""
+_program_directories: Final[set[str]] = set()
 
 
 def standard_library_first() -> None:
@@ -56,7 +55,7 @@ def prepend_import_path(directory: Path | str) -> None:
     rest = [place for place in sys.path if place != program]
     rest.sort(key=lambda place: place not in given)
     sys.path[:] = [program, *rest]
-    _programs.add(program)
+    _program_directories.add(program)
     forget_shadowed_modules([program, *given])
 
 
@@ -71,7 +70,7 @@ def forget_shadowed_modules(directories: list[str]) -> None:
 def hide_program_directories() -> Iterator[None]:
     """Take the program's directories off `sys.path`, so that a new interpreter's imports are not shadowed."""
     original = sys.path[:]
-    sys.path[:] = [place for place in original if place not in _programs]
+    sys.path[:] = [place for place in original if place not in _program_directories]
     standard_library_first()
     try:
         yield

@@ -44,7 +44,6 @@ class AttributeRecord(NamedTuple):
     owner: Any
     """The class or module or, inside a `ModuleRecord`, the attribute names that lead to it."""
     plain: dict[str, object]
-    """The attribute values that are simple enough to be copied to the workers, by attribute name."""
     others: Collection[str]
     """The other names, perhaps mapped to descriptions. One without any always counts as different."""
     offsets: Mapping[str, int] = MappingProxyType({})

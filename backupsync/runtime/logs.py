@@ -17,9 +17,7 @@ _CONTROL: Final = re.compile(
 _CUT_RECORD: Final = re.compile(r'(?:"(?:role|job|rank|attempt|epoch|process)": .*|\\n.*"|^[\w": ]*)\}$')
 """Matches the end of one of our JSON log lines."""
 _ROUTINE_LINE: Final = re.compile(r"\d\d:\d\d:\d\d\.\d{3} INFO ")
-"""Begins a line of our text log that has the level INFO."""
 _INSTALLED_PACKAGE: Final = re.compile(r".*/(?:site|dist)-packages/(\w+)")
-"""Finds the top-level package or module in the path of an installed file."""
 _program_packages: Final[set[str]] = set()
 """The installed packages that hold the user's own code."""
 

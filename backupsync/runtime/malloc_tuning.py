@@ -17,7 +17,6 @@ _INITIAL_THRESHOLD: Final = 128 << 10
 """glibc's initial mmap threshold in bytes, which grows dynamically unless it is set."""
 _LARGE_THRESHOLD: Final = 1 << 30
 _OLD_GLIBC_MAX_THRESHOLD: Final = 32 << 20
-"""The largest mmap threshold of malloc, in bytes, that older versions of glibc accept."""
 
 
 def prepare_for_torch() -> None:

@@ -21,7 +21,6 @@ from backupsync.protocol.control_api import AggregatorStatus
 VARIABLE: Final = "BACKUPSYNC_TERMINATION_LOG"
 DEFAULT_PATH: Final = "/dev/termination-log"
 MAX_BYTES: Final = 4096
-"""The most bytes of a container's termination message that the kubelet reads."""
 GUARANTEED_BYTES: Final = 12 * 1024 // 6
 """What the kubelet is sure to keep in a pod with up to six containers, which share 12 KiB."""
 STOPPED_WITH_OTHERS: Final = "stopped because another worker was told to stop"
@@ -63,10 +62,8 @@ _TIMED_OUT: Final = re.compile(
 class RankFailure(NamedTuple):
     """The first failure among the processes of a worker in a DDP job."""
 
-    rank: int
-    """The process's RANK."""
-    time: float
-    """The Unix time of the failure."""
+    rank: int  # the process's RANK
+    time: float  # Unix time
     cause: str
     """Words that follow "rank 3", such as "exited with code 2"."""
     traceback: str = ""

@@ -20,7 +20,6 @@ from backupsync.runtime.file_status import exists
 ROUTE: Final = "/project"
 """The HTTP path at which the aggregator serves the archive of the user's uploaded project."""
 IDLE_SECONDS: Final = 600.0
-"""The seconds without any new data after which the upload of a project counts as failed."""
 _CHUNK_BYTES: Final = 1 << 20
 _REMEDY: Final = "submit the job again, with --resume to continue from its latest checkpoint"
 
