@@ -229,13 +229,13 @@ class JobSpec(SpecModel):
         return wire.transport is Transport.AUTO and plain and not self.aggregation.shard_replicas
 
     @property
-    def watched(self) -> dict[str, str]:
+    def watched_metrics(self) -> dict[str, str]:
         """The metrics that the evaluation must return for `stopWhen` and `checkpoint.best`, by field."""
         rules = {"training.stopWhen": self.training.stop_when, "checkpoint.best": self.checkpoint.best}
         return {field: rule.metric for field, rule in rules.items() if rule is not None}
 
     @property
-    def addresses(self) -> dict[str, str]:
+    def store_urls(self) -> dict[str, str]:
         """The object store URLs in the spec, keyed by field."""
         places = {
             "checkpoint.path": self.checkpoint.path,
@@ -312,7 +312,7 @@ class JobSpec(SpecModel):
     @model_validator(mode="after")
     def _has_evaluations(self) -> Self:
         evaluation = self.training.evaluation
-        if self.watched and not (evaluation.every_iterations or evaluation.every_epochs):
+        if self.watched_metrics and not (evaluation.every_iterations or evaluation.every_epochs):
             raise ValueError(
                 "training.stopWhen and checkpoint.best need evaluations: set "
                 "training.evaluation.everyIterations or everyEpochs"
@@ -426,8 +426,8 @@ class NewJobSpec(JobSpec):
         raise ValueError(too_few_for_threshold(cause) % (mode, self.stragglers.minimum_peers, needed, total))
 
     @model_validator(mode="after")
-    def _valid_addresses(self) -> Self:
-        for field, address in self.addresses.items():
+    def _valid_store_urls(self) -> Self:
+        for field, address in self.store_urls.items():
             if problem := store_url_problem(address):
                 raise ValueError(f"{field} {problem}")
         return self

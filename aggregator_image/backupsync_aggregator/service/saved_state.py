@@ -148,7 +148,7 @@ def load_earlier_model(
     iteration: int | None, loaded: LoadedCheckpoint | None, spec: JobSpec, claim: Claim
 ) -> dict[str, torch.Tensor] | None:
     """Load the `state_dict` whose evaluation was running at checkpoint `loaded`, if it was kept."""
-    if iteration is None or loaded is None or claim.directory is None or not spec.watched:
+    if iteration is None or loaded is None or claim.directory is None or not spec.watched_metrics:
         return None
     return EvaluatedModelFile(claim.directory).load(iteration, loaded.model_state.schema)
 

@@ -237,7 +237,7 @@ def _sizes(
         master_weights=_master_bytes(entry for entry in stepped if entry.dtype in ("bfloat16", "float16")),
         optimizer=round(sum(elements(entry) * optimizer_bytes[entry.name] for entry in stepped)),
         moving_average=_master_bytes(stepped) if has_average else 0,
-        evaluated=parameters * (has_average + bool(spec.watched)),
+        evaluated=parameters * (has_average + bool(spec.watched_metrics)),
         step_temporaries=whole_tensor_copies * largest_tensor + kept_mean,
     )
 
@@ -279,6 +279,6 @@ def _process_bytes() -> int:
 def _with_process(spec: JobSpec, tensor_bytes: int, other_bytes: int) -> int:
     """Return the MiB of a process. Its overhead is assumed, so that every run gives the same value."""
     total = _process_bytes() + other_bytes + FRAGMENTATION * tensor_bytes
-    if spec.addresses:
+    if spec.store_urls:
         total += OBJECT_STORE_BYTES
     return math.ceil(total / MEBIBYTE / _ROUNDING_MEBIBYTES) * _ROUNDING_MEBIBYTES

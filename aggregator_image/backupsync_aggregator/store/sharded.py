@@ -201,7 +201,7 @@ class ShardedStore(StoreBase):
 
     def begin_evaluation(self, iteration: int) -> memoryview:
         """Return the buffers to evaluate. The shards send the rest, and keep it if it may be the best."""
-        if self.spec.watched:
+        if self.spec.watched_metrics:
             state_dict = self.parameters.snapshot(averaged=True).state_dict
             self._saver.best.hold(state_dict, iteration, self.parameters.buffers.program_state())
         return self.parameters.published()

@@ -244,7 +244,7 @@ def warm_start_problem(job: BackupSyncJob) -> str | None:
 
 def path_problem(job: BackupSyncJob) -> str | None:
     """Return an error message if `spec.checkpoint.path` is unusable on a cluster, or else None."""
-    for field, address in job.spec.addresses.items():
+    for field, address in job.spec.store_urls.items():
         if problem := store_url_problem(address):
             return f"spec.{field} {problem}"
     path = job.spec.checkpoint.path

@@ -255,7 +255,7 @@ def test_a_debug_run_uses_neither_the_jobs_store_nor_its_port(tmp_path):
     wire = {"transport": "Tcp", "port": 5555}
     job = LocalJob(tmp_path, "tiny").write(aggregation={"wire": wire}, checkpoint={"path": "s3://bucket/run"})
     spec = debug_job(read_job(job.manifest)).spec
-    assert (spec.addresses, spec.aggregation.wire.transport) == ({}, "Ipc")
+    assert (spec.store_urls, spec.aggregation.wire.transport) == ({}, "Ipc")
 
 
 @pytest.mark.parametrize(

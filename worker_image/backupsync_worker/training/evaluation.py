@@ -65,7 +65,7 @@ class Evaluator:
         model = trained.model
         self._evaluate = evaluate
         self._notice = notice
-        self._watched = frozenset(spec.watched.values())
+        self._watched = frozenset(spec.watched_metrics.values())
         self._trained = trained
         self._seed = spec.training.seed
         self._autocast = spec.training.autocast
