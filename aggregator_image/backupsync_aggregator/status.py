@@ -1,15 +1,14 @@
 """Builds and publishes the aggregator's status: progress, workers, checkpoints and warnings."""
 
-import logging
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from itertools import groupby
 from typing import Any, Final
 
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.analysis.run_warnings import RunContext, warnings_for
+from backupsync.analysis.run_warnings import RunContext
 from backupsync.analysis.run_warnings.checks import SUMMED_UP
 from backupsync.analysis.run_warnings.counters import RankOutcomes, RunCounters
 from backupsync.analysis.waiting.common_delays import CAUSE_OF_PART
@@ -24,7 +23,7 @@ from backupsync.protocol.control_api import (
     ShardSilence,
     VirtualStatus,
 )
-from backupsync.protocol.launch_config import PodGracePeriods
+from backupsync.protocol.launch_config import AggregatorLaunch, PodGracePeriods
 from backupsync.protocol.status_fields import GAP_NOT_CLOSING
 from backupsync.reasons import Remark
 from backupsync.runtime.formatting import format_duration
@@ -40,15 +39,13 @@ from backupsync_aggregator.memory_reporter import MemoryReporter
 from backupsync_aggregator.network.admission import RefusalLog
 from backupsync_aggregator.network.peers import Peers
 from backupsync_aggregator.network.transport import Link
-from backupsync_aggregator.round import AnyRound, MemberView, Round, VirtualRound
+from backupsync_aggregator.round import AnyRound, MemberView, VirtualRound
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
 from backupsync_aggregator.telemetry.stream_gaps import StreamGaps
 
 _INTERVAL_SECONDS: Final = 0.1
-
-_log = logging.getLogger(__name__)
 
 
 class RunWarnings:
@@ -66,7 +63,6 @@ class RunWarnings:
         self._manifest = manifest
         self._grace_periods = grace_periods
         self._unsaved = ""
-        self._logged: set[str] = set()
 
     def refresh(
         self, round_: AnyRound, now: float, settings: LiveSettings | None, *, over: bool
@@ -76,24 +72,20 @@ class RunWarnings:
             self._manifest = _with_intervals(self._manifest, settings.checkpoint_intervals)
         if not over:
             self._count_unsaved(round_.iteration, now)
-        context = RunContext.of(
-            self._manifest,
-            length=self._recorder.batches_per_epoch,
-            over=over,
+        recorder = self._recorder
+        remarks = recorder.warnings(
+            RunContext.of(self._manifest, length=recorder.batches_per_epoch, over=over)
         )
-        remarks = warnings_for(self._recorder.counters, context) + self._recorder.warnings
-        if self._recorder.slowdown.has_new_delay and not over:  # the aggregator may have become slow
-            remarks = tuple(remark for remark in remarks if not self._is_new_bottleneck(remark))
+        may_have_become_slow = recorder.slowdown.has_new_delay and not over
+        if may_have_become_slow and reasons.EXCHANGE_BOTTLENECK not in recorder.logged_reasons:
+            remarks = tuple(remark for remark in remarks if remark.reason != reasons.EXCHANGE_BOTTLENECK)
         if self._saver.slow:
             remedy = f"raise {self._saver.interval.fields}, or use faster storage"
             fact = self._with_wait_cause(self._saver.slow)
             remarks = (*remarks, Remark(reasons.CHECKPOINTS_SLOW, fact, remedy))
         if warning := self._grace_warning(settings):
             remarks = (*remarks, warning)
-        for remark in remarks:
-            if remark.reason not in self._logged:
-                self._logged.add(remark.reason)
-                _log.warning("%s", remark.message)
+        recorder.log_new(remarks)
         return remarks
 
     def breakdown(self) -> TimeBreakdown | None:
@@ -118,11 +110,7 @@ class RunWarnings:
             return None
         return grace_warning(self._saver.checkpoint_time, settings.suspend_grace_seconds, self._grace_periods)
 
-    def _is_new_bottleneck(self, remark: Remark) -> bool:
-        return remark.reason == reasons.EXCHANGE_BOTTLENECK and remark.reason not in self._logged
-
     def _count_unsaved(self, iteration: int, now: float) -> None:
-        """Record in the trace a new failure to write a checkpoint or the model."""
         problem = self._saver.problem
         if problem and problem != self._unsaved:
             self._recorder.write(Unsaved(at=now, iteration=iteration, error=problem))
@@ -140,19 +128,6 @@ def append_warnings(message: str, remarks: tuple[Remark, ...]) -> str:
     """Return the job's final message with its warnings appended, except merely informational ones."""
     informational = (SUMMED_UP, reasons.TORCH_NOT_TESTED)
     return "; ".join([message, *(remark.fact for remark in remarks if remark.reason not in informational)])
-
-
-@dataclass(frozen=True)
-class JobIdentity:
-    """The job's name, UID and launch settings, as the aggregator needs them for its status."""
-
-    name: str
-    uid: str
-    aggregator_attempt: int
-    manifest: dict[str, Any] = field(default_factory=dict)
-    """The job's manifest, with all defaults filled in."""
-    trace_limit: int | None = None
-    grace_periods: PodGracePeriods | None = None
 
 
 @dataclass(frozen=True)
@@ -182,21 +157,20 @@ class StatusPublisher:
     state: it serves the latest published status, which is immutable.
     """
 
-    def __init__(self, identity: JobIdentity, sources: StatusSources, mailbox: Mailbox) -> None:
+    def __init__(self, launch: AggregatorLaunch, sources: StatusSources, mailbox: Mailbox) -> None:
         self.applied = (0, 0)
         """The `order` of the last desired state that has been applied."""
         self.settings: LiveSettings | None = None
-        self._identity = identity
+        self._launch = launch
         self._sources = sources
         self._mailbox = mailbox
         self._published: AggregatorStatus | None = None
         self._published_at = float("-inf")
-        self._counted = (0, 0, 0)
         self._stream_gaps = StreamGaps()
         self._first: tuple[float, int] | None = None
         """In virtual time, the real time and the iteration at which training was first seen."""
         self._remarks = RunWarnings(
-            sources.recorder, sources.saver, identity.manifest, identity.grace_periods
+            sources.recorder, sources.saver, launch.manifest, launch.grace_periods or None
         )
 
     def publish(self, round_: AnyRound, now: float, *, at_once: bool = False) -> None:
@@ -232,20 +206,10 @@ class StatusPublisher:
             metrics.shards.publish(sources.shards.links.count, status.shards, sources.shards.timings)
         if status.parts:
             metrics.mirrors.publish(status.parts)
-        self._count(metrics)
-
-    def _count(self, metrics: Metrics) -> None:
-        """Bring the Prometheus counters of network bytes and discarded gradient chunks up to date."""
-        link = self._sources.link
-        store = self._sources.executor.store
-        _, _, discarded = self._counted
-        if store is not None:
-            discarded = store.gradients.discarded
-        totals = (link.received_bytes, link.sent_bytes, discarded)
-        counters = (metrics.received_bytes, metrics.sent_bytes, metrics.discarded_chunks)
-        for counter, new, old in zip(counters, totals, self._counted, strict=True):
-            counter.inc(new - old)
-        self._counted = totals
+        metrics.raise_to(metrics.received_bytes, sources.link.received_bytes)
+        metrics.raise_to(metrics.sent_bytes, sources.link.sent_bytes)
+        if (store := sources.executor.store) is not None:
+            metrics.raise_to(metrics.discarded_chunks, store.gradients.discarded)
 
     def status(self, round_: AnyRound, now: float) -> AggregatorStatus:
         """Return the aggregator's current status."""
@@ -274,10 +238,7 @@ class StatusPublisher:
         members = round_.members
         if not any(view.catching_up for view in members.values()):
             return None
-        job_position = None
-        if isinstance(round_, Round) and round_.stream.total is None:
-            job_position = round_.next_ticket
-        is_gap_lasting = self._stream_gaps.update(members, job_position)
+        is_gap_lasting = self._stream_gaps.update(members, round_.shared_position)
         return catching_up_note(members, is_gap_lasting=is_gap_lasting)
 
     def _status(self, round_: AnyRound, now: float) -> AggregatorStatus:
@@ -290,16 +251,19 @@ class StatusPublisher:
         catching_up = self._track_catching_up(round_) if phase == "Training" else None
         is_training = phase == "Training" and reason in (reasons.NONE, reasons.REDISTRIBUTED)
         should_advance = is_training and catching_up is None
+        position_loss = round_.position_loss
+        if any(remark.reason == reasons.STREAM_READ_AGAIN for remark in remarks):
+            position_loss = "the stream's state cannot be used"
         return AggregatorStatus(
-            job=self._identity.name,
-            uid=self._identity.uid,
-            epoch=self._identity.aggregator_attempt,
+            job=self._launch.job,
+            uid=self._launch.uid,
+            epoch=self._launch.epoch,
             phase=phase,
             reason=reason,
             message=append_warnings(message, remarks) if phase == "Succeeded" else message,
             applied=self.applied,
             settings=self.settings,
-            trace_limit=self._identity.trace_limit,
+            trace_limit=self._launch.trace_limit,
             required=round_.required,
             backups=round_.backups,
             fewest_workers=round_.fewest_workers,
@@ -308,7 +272,7 @@ class StatusPublisher:
             iterations_total=round_.iterations_total,
             examples=round_.examples,
             examples_total=round_.examples_total,
-            data_epochs=_data_epochs(round_),
+            data_epochs=round_.data_epochs,
             rate=rate,
             eta_seconds=_eta(round_, rate),
             loss=recorder.loss,
@@ -331,7 +295,7 @@ class StatusPublisher:
             shard_silence=self._sources.shards.links.silence if self._sources.shards else None,
             standstill_note=standstill_note(recorder.pause_seconds(now)) if should_advance else None,
             catching_up=catching_up,
-            position_loss=_position_loss(round_, remarks),
+            position_loss=position_loss,
             refusals=self._sources.refusals.all(),
             version_conflict=self._sources.version_conflict(),
             left_out=recorder.counters.left_out,
@@ -349,41 +313,31 @@ class StatusPublisher:
         if self._sources.shards is not None and (obstacle := self._sources.shards.obstacle()):
             return "Joining", *obstacle
         saver = self._sources.saver
-        message = "; ".join(
-            text for text in (round_.message, saver.problem, self._sources.recorder.problem) if text
-        )
+        message = "; ".join(filter(None, (round_.message, saver.problem, self._sources.recorder.problem)))
         reason = reasons.CHECKPOINT_FAILED if saver.problem else round_.reason
         return round_.phase, reason, message
 
     def _members(self, members: Mapping[MemberId, MemberView]) -> tuple[MemberStatus, ...]:
-        statuses = []
-        for member, view in sorted(members.items()):
-            peer = self._sources.peers.of(member)
-            statuses.append(
-                MemberStatus(
-                    rank=member.rank,
-                    device=self._sources.peers.device_of(member),
-                    attempt=member.attempt,
-                    start=view.start,
-                    state=view.state,
-                    phase=peer.phase if peer else "gone",
-                    accepted=view.accepted,
-                    dropped=view.dropped,
-                    refused=view.refused,
-                    batch_size=self._sources.recorder.counters.batch_size(member.rank),
-                    commits=view.commits,
-                    busy_p50_seconds=self._sources.recorder.busy_p50(member),
-                    last_outcome=view.last_outcome,
-                    is_catching_up=view.catching_up is not None,
-                )
-            )
-        return tuple(statuses)
+        return tuple(self._member(member, view) for member, view in sorted(members.items()))
 
-
-def _position_loss(round_: AnyRound, remarks: Iterable[reasons.Remark]) -> str:
-    if any(remark.reason == reasons.STREAM_READ_AGAIN for remark in remarks):
-        return "the stream's state cannot be used"
-    return round_.position_loss
+    def _member(self, member: MemberId, view: MemberView) -> MemberStatus:
+        peer = self._sources.peers.of(member)
+        return MemberStatus(
+            rank=member.rank,
+            device=self._sources.peers.device_of(member),
+            attempt=member.attempt,
+            start=view.start,
+            state=view.state,
+            phase=peer.phase if peer else "gone",
+            accepted=view.accepted,
+            dropped=view.dropped,
+            refused=view.refused,
+            batch_size=self._sources.recorder.counters.batch_size(member.rank),
+            commits=view.commits,
+            busy_p50_seconds=self._sources.recorder.busy_p50(member),
+            last_outcome=view.last_outcome,
+            is_catching_up=view.catching_up is not None,
+        )
 
 
 def standstill_note(pause_seconds: float) -> str | None:
@@ -416,24 +370,11 @@ def _with_earlier_counts(
     for rank, group in groupby(members, lambda member: member.rank):
         first, *later = group
         total = counters.ranks.get(rank, RankOutcomes())
-        totals = {
-            "accepted": total.accepted,
-            "dropped": total.dropped + total.unfinished,
-            "refused": total.refused + total.not_finite,
-        }
-        first_counts = {
-            name: max(0, count - sum(getattr(member, name) for member in later))
-            for name, count in totals.items()
-        }
-        counted += [structs.replace(first, **first_counts), *later]
+        accepted = max(0, total.accepted - sum(member.accepted for member in later))
+        dropped = max(0, total.dropped + total.unfinished - sum(member.dropped for member in later))
+        refused = max(0, total.refused + total.not_finite - sum(member.refused for member in later))
+        counted += [structs.replace(first, accepted=accepted, dropped=dropped, refused=refused), *later]
     return tuple(counted)
-
-
-def _data_epochs(round_: AnyRound) -> float | None:
-    """Return the epochs trained, rounded down so that a whole number means a finished one; or None."""
-    if not isinstance(round_, Round) or not round_.batches_per_epoch:
-        return None
-    return 100 * round_.finished_batches // round_.batches_per_epoch / 100
 
 
 def _eta(round_: AnyRound, rate: float) -> float | None:

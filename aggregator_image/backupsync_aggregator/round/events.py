@@ -1,9 +1,8 @@
 """The events that `Round.on` turns into effects, as plain data."""
 
-from dataclasses import dataclass
 from typing import Final
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Struct, UnsetType
 
 from backupsync import reasons
 from backupsync.protocol.control_api import DesiredMember
@@ -27,8 +26,17 @@ def is_exception(detail: str) -> bool:
     return detail.startswith(DISCONNECTED) and is_exception_reason(detail.removeprefix(DISCONNECTED))
 
 
-@dataclass(frozen=True, slots=True)
-class DesiredState:
+class Event(Struct, frozen=True):
+    """Something that has happened, and that the round must know."""
+
+
+class WorkerEvent(Event, frozen=True):
+    """An event about one worker."""
+
+    member: MemberId
+
+
+class DesiredState(Event, frozen=True):
     """The backend's desired state. A change of N or b takes effect between iterations."""
 
     members: tuple[DesiredMember, ...]
@@ -46,39 +54,32 @@ class DesiredState:
     """Whether a suspension only pauses training until its checkpoint, and the next state decides."""
 
 
-@dataclass(frozen=True, slots=True)
-class SplitChosen:
+class SplitChosen(Event, frozen=True):
     """`aggregation.choose` has picked `workers` as N among N + b `machines`, until the job is rescaled."""
 
     workers: int
     machines: int
 
 
-@dataclass(frozen=True, slots=True)
-class MemberJoined:
+class MemberJoined(WorkerEvent, frozen=True):
     """A worker joined, or rejoined with a new process or connection."""
 
-    member: MemberId
     start: int
     lost_shard: bool = False
     """Whether it only lost its connection to a shard, so that its mini-batch is not suspected."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemberLeft:
+class MemberLeft(WorkerEvent, frozen=True):
     """A worker disconnected, timed out, or was turned away."""
 
-    member: MemberId
     detail: str
     was_refused: bool = False
     """Whether it runs another program than the job, so that its mini-batch is not to blame."""
 
 
-@dataclass(frozen=True, slots=True)
-class MemberReady:
+class MemberReady(WorkerEvent, frozen=True):
     """A worker is ready for a mini-batch."""
 
-    member: MemberId
     holds: int
     batches_per_epoch: int | None = None
     """Mini-batches in one epoch of the worker's dataset, if known."""
@@ -92,42 +93,34 @@ class MemberReady:
     """Whether the worker's stream begins with other examples than the checkpoint's; None if not compared."""
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
+class Progress(WorkerEvent, frozen=True):
     """For `adaptiveWait`: a worker has loaded `size` tensor elements, or has `remaining` seconds left."""
 
-    member: MemberId
     iteration: int
     ticket: int
     size: int = 0
     remaining: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class CatchingUp:
+class CatchingUp(WorkerEvent, frozen=True):
     """A worker is skipping ahead in its stream, and is at mini-batch `position` of `target`."""
 
-    member: MemberId
     position: int
     target: int
 
 
-@dataclass(frozen=True, slots=True)
-class StreamStarted:
+class StreamStarted(WorkerEvent, frozen=True):
     """A worker has hashed the first examples of a stream, as the message `StreamStart` describes."""
 
-    member: MemberId
     digests: bytes
     data_shard: DataShard | None = None
     extent: StartExtent = "growing"
     seeds: bytes = b""
 
 
-@dataclass(frozen=True, slots=True)
-class StreamStateTaken:
+class StreamStateTaken(WorkerEvent, frozen=True):
     """A worker has sent a stream's `state_dict`, from which mini-batch `first` and later can be read."""
 
-    member: MemberId
     first: int
     data: bytes
     is_data_shard: bool = False
@@ -135,32 +128,26 @@ class StreamStateTaken:
     """With `is_data_shard`, the state's data shard; None for the one whose index is the worker's rank."""
 
 
-@dataclass(frozen=True, slots=True)
-class DataShardRestored:
+class DataShardRestored(WorkerEvent, frozen=True):
     """A worker has loaded a data shard's state, which `is_exact` if the same examples followed."""
 
-    member: MemberId
     data_shard: DataShard
     is_exact: bool
 
 
-@dataclass(frozen=True, slots=True)
-class DataShardBatchRead:
+class DataShardBatchRead(WorkerEvent, frozen=True):
     """If `ticket` is applied, the worker's data shard continues at its own mini-batch `position`.
 
     A worker reports this if it has chosen the mini-batch itself, as after a script has switched its dataset.
     """
 
-    member: MemberId
     ticket: int
     position: int
 
 
-@dataclass(frozen=True, slots=True)
-class Committed:
+class Committed(WorkerEvent, frozen=True):
     """A worker has finished sending a gradient, and the parameter store has checked it."""
 
-    member: MemberId
     commit: Commit
     whole: bool
     """Whether every chunk of the gradient has arrived."""
@@ -170,8 +157,7 @@ class Committed:
     """Whether the program has written to buffers or parameters, as BatchNorm does."""
 
 
-@dataclass(frozen=True, slots=True)
-class Prepared:
+class Prepared(Event, frozen=True):
     """The answer to `Prepare`: the shards have averaged the gradients, but have not stepped yet."""
 
     incomplete: frozenset[MemberId] = frozenset()
@@ -180,19 +166,15 @@ class Prepared:
     """The workers that have been asked to send that part again."""
 
 
-@dataclass(frozen=True, slots=True)
-class GradientResent:
+class GradientResent(WorkerEvent, frozen=True):
     """A worker has sent again the part of its gradient that was lost in a failover."""
 
-    member: MemberId
     finite: bool = True
 
 
-@dataclass(frozen=True, slots=True)
-class BatchAbandoned:
+class BatchAbandoned(WorkerEvent, frozen=True):
     """A worker has ended its step without a gradient, as when it was late or could not read its data."""
 
-    member: MemberId
     iteration: int
     ticket: int
     timing: Timing | None = None
@@ -205,21 +187,17 @@ class BatchAbandoned:
     """The position in the shuffled order of the example that could not be read, if the worker knows it."""
 
 
-@dataclass(frozen=True, slots=True)
-class DataExhausted:
+class DataExhausted(WorkerEvent, frozen=True):
     """A worker's data has ended: it has no mini-batch with the index `ticket`, or any later one."""
 
-    member: MemberId
     iteration: int
     ticket: int
     ending: Ending = "data"
 
 
-@dataclass(frozen=True, slots=True)
-class EvaluationDone:
+class EvaluationDone(WorkerEvent, frozen=True):
     """A worker finished evaluating, or failed with `error`."""
 
-    member: MemberId
     iteration: int
     metrics: dict[str, float]
     seconds: float
@@ -230,68 +208,35 @@ class EvaluationDone:
     """An error if a metric that `stopWhen` or `checkpoint.best` needs is not a number."""
 
 
-@dataclass(frozen=True, slots=True)
-class ProgramFinished:
+class ProgramFinished(WorkerEvent, frozen=True):
     """A worker's program asked to end the job successfully."""
 
-    member: MemberId
     why: str
 
 
-@dataclass(frozen=True, slots=True)
-class ProgramWarning:
+class ProgramWarning(WorkerEvent, frozen=True):
     """A worker reported a warning about the user's program."""
 
-    member: MemberId
     reason: reasons.Reason
     fact: str
     remedy: str
 
 
-@dataclass(frozen=True, slots=True)
-class WrongData:
+class WrongData(Event, frozen=True):
     """A check is sure that the job would train on other data than its program describes."""
 
     fact: str
     remedy: str
 
 
-@dataclass(frozen=True, slots=True)
-class DataLength:
+class DataLength(Event, frozen=True):
     """The job has learned its number of mini-batches per epoch, which is None if the data has no length."""
 
     batches_per_epoch: int | None
 
 
-@dataclass(frozen=True, slots=True)
-class Tick:
+class Tick(Event, frozen=True):
     """Time has passed, so deadlines must be checked."""
 
     silent: frozenset[MemberId] = frozenset()
     """The workers that have missed two heartbeats."""
-
-
-Event = (
-    DesiredState
-    | SplitChosen
-    | MemberJoined
-    | MemberLeft
-    | MemberReady
-    | Progress
-    | CatchingUp
-    | StreamStarted
-    | StreamStateTaken
-    | DataShardBatchRead
-    | DataShardRestored
-    | Committed
-    | Prepared
-    | GradientResent
-    | BatchAbandoned
-    | DataExhausted
-    | EvaluationDone
-    | ProgramFinished
-    | ProgramWarning
-    | WrongData
-    | DataLength
-    | Tick
-)

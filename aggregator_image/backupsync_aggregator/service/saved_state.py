@@ -13,10 +13,11 @@ from backupsync import reasons
 from backupsync.checkpoints.resume_iteration import no_checkpoints_error
 from backupsync.errors import BackupSyncError
 from backupsync.protocol.launch_config import AggregatorLaunch
+from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import NO_CHECKPOINT
 from backupsync.spec import JobSpec
 from backupsync.spec.resume import FixedSettings, describe_source
-from backupsync.trace import Header, Noticed, read_trace
+from backupsync.trace import Header, read_trace
 from backupsync.trace.files import TraceError, decode
 from backupsync_aggregator.checkpoints.branch import NewRun, copy_source
 from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint
@@ -27,10 +28,6 @@ from backupsync_aggregator.checkpoints.rollback import Rollback
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 from backupsync_aggregator.memory_reporter import MemoryReporter
 from backupsync_aggregator.round import Origin
-from backupsync_aggregator.round.data.data_position import Batching, Remainder
-from backupsync_aggregator.round.features.evaluation.evaluation_state import Plateau, SavedEvaluations
-from backupsync_aggregator.round.features.streams.stream_states import SavedStream
-from backupsync_aggregator.round.state import Conclusion
 
 _log = logging.getLogger(__name__)
 
@@ -74,14 +71,13 @@ def load_checkpoint(
     is_new = not (must_resume or launch.resumed_by)
     if spec.checkpoint.is_branch and is_new and not claim.directory.listing().current:
         warnings = copy_source(spec, NewRun(launch.uid, fixed_settings(launch, spec, {})), claim.directory)
-    loaded = claim.directory.load_newest(spec, on_schema)
-    if loaded is not None:
-        loaded = replace(loaded, warnings=tuple(warnings))
-    for skipped in loaded.skipped if loaded else ():
-        _log.warning("skipped a damaged checkpoint: %s", skipped)
-    if loaded is None and launch.resumed_by:
+    if (loaded := claim.directory.load_newest(spec, on_schema)) is not None:
+        for skipped in loaded.skipped:
+            _log.warning("skipped a damaged checkpoint: %s", skipped)
+        return _migrated(replace(loaded, warnings=tuple(warnings)), launch, spec, claim.directory)
+    if launch.resumed_by:
         raise nothing_to_resume(launch.uid, str(path))
-    if loaded is None and must_resume:
+    if must_resume:
         raise BackupSyncError(
             f"after a restart, aggregator attempt {launch.epoch} {NO_CHECKPOINT} {path}, so it stops "
             "instead of training again from iteration 0. Use the directory that the previous aggregator "
@@ -89,13 +85,13 @@ def load_checkpoint(
             "spec.checkpoint.resumeFrom continues the training on a cluster, and spec.checkpoint.from starts "
             "a new job from them"
         )
-    if loaded is None and launch.epoch > 1:
+    if launch.epoch > 1:
         _log.warning(
             "the restarted aggregator (attempt %d) starts from iteration 0, because no checkpoint was "
             "written yet",
             launch.epoch,
         )
-    return None if loaded is None else _migrated(loaded, launch, spec, claim.directory)
+    return None
 
 
 def _migrated(
@@ -133,15 +129,11 @@ def rollback_of(launch: AggregatorLaunch, spec: JobSpec, claim: Claim) -> Rollba
     return Rollback(claim.directory, iteration, launch.resumed_by or launch.uid)
 
 
-def skipped_warning(loaded: LoadedCheckpoint, at: float) -> Noticed:
-    """Return the warning, with timestamp `at`, that the job resumed from a checkpoint before its newest."""
-    return Noticed(
-        at=at,
-        iteration=loaded.iteration,
-        reason=reasons.CHECKPOINT_SKIPPED,
-        fact=f"training resumed from iteration {loaded.iteration}, because {'; '.join(loaded.skipped)}",
-        remedy="the later iterations are trained again; check the checkpoint volume",
-    )
+def skipped_warning(loaded: LoadedCheckpoint) -> Remark:
+    """Return the warning that the job has resumed from a checkpoint before its newest."""
+    fact = f"training resumed from iteration {loaded.iteration}, because {'; '.join(loaded.skipped)}"
+    remedy = "the later iterations are trained again; check the checkpoint volume"
+    return Remark(reasons.CHECKPOINT_SKIPPED, fact, remedy)
 
 
 def load_earlier_model(
@@ -155,28 +147,7 @@ def load_earlier_model(
 
 def origin_from_progress(progress: dict[str, Any], attempt: int) -> Origin:
     """Return where to start, from a checkpoint's `progress`, which is empty for a new job."""
-    return Origin(
-        iteration=progress.get("iteration", 0),
-        examples=progress.get("examples", 0),
-        next_ticket=progress.get("next_ticket", 0),
-        next_offset=progress.get("next_offset", 0),
-        returned=tuple(progress.get("returned", ())),
-        aggregator_attempt=attempt,
-        chosen=tuple(progress.get("chosen", ())),
-        plateau=msgspec.convert(progress.get("plateau", {}), Plateau),
-        batching=msgspec.convert(progress.get("batching"), Batching | None),
-        remainder=msgspec.convert(progress.get("remainder"), Remainder | None),
-        evaluations=msgspec.convert(progress.get("evaluations", {}), SavedEvaluations),
-        early_end=msgspec.convert(progress.get("early_end"), Conclusion | None),
-        stream=msgspec.convert(progress.get("stream", {}), SavedStream, str_keys=True),
-        lost_examples=progress.get("lost_examples", 0),
-    )
-
-
-def start_in_trace(launch: AggregatorLaunch) -> float | None:
-    """Return the Unix time of the job's first start from an earlier aggregator's trace, if any."""
-    header = earlier_header(launch)
-    return None if header is None else header.started
+    return msgspec.convert(progress | {"epoch": attempt}, Origin, str_keys=True)
 
 
 def earlier_header(launch: AggregatorLaunch) -> Header | None:

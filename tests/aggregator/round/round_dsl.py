@@ -12,6 +12,7 @@ from backupsync.protocol.wire.messages import Commit, Mobility, Timing
 from backupsync.spec import JobSpec
 from backupsync.trace import Gradient, Line
 from backupsync_aggregator.round import MemberId, Origin, Round, events
+from backupsync_aggregator.round.data.lost_examples import LostExamples
 from backupsync_aggregator.round.effects import (
     AbortEvaluation,
     Apply,
@@ -158,6 +159,15 @@ class Job:
         """All effects so far."""
         self.assignments: dict[MemberId, AssignTicket] = {}
         """Each worker's latest assignment."""
+
+    @property
+    def unfinished(self) -> tuple[int, ...]:
+        """The tickets that are requeued, reserved, in progress, or accepted for the current update."""
+        return self.round._state.unfinished_tickets()
+
+    @property
+    def lost_examples(self) -> LostExamples:
+        return self.round._state.lost
 
     @staticmethod
     def desire(

@@ -259,7 +259,7 @@ class HostileWorld(RuleBasedStateMachine):
 
     @invariant()
     def no_ticket_is_lost_to_a_successor(self):
-        returned = self.job.round.returned
+        returned = self.job.unfinished
         assert len(set(returned)) == len(returned)
         assert not set(returned) & self.job.ledger.spent
         computed = {a.ticket for a in self.job.ledger.open.values() if not a.batches}
@@ -276,7 +276,7 @@ class HostileWorld(RuleBasedStateMachine):
         job = self.job
         if any(line.reason == "DataChanged" for line in job.emitted.lines(Noticed)):
             return
-        stream = job.round.stream
+        stream = job.round.saved().stream
         finished = {
             DataShardBatch(DataShard(index, stream.total), number)
             for index, shard in stream.shards.items()
@@ -284,7 +284,7 @@ class HostileWorld(RuleBasedStateMachine):
         }
         applied = {batch for batch in job.ledger.trained_batches if batch.shard.total == stream.total}
         assert applied <= finished
-        given_up = job.ledger.lost - job.ledger.spent - set(job.round.returned)
+        given_up = job.ledger.lost - job.ledger.spent - set(job.unfinished)
         assert finished - applied <= {job.ledger.shard_batches.get(ticket) for ticket in given_up}
 
     @invariant()

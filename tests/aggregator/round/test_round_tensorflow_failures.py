@@ -32,7 +32,7 @@ def test_a_worker_is_notified_that_its_gradient_was_dropped_and_its_data_is_not_
     ticket = job.assignments[MemberId(1, 1)].ticket
     job.push(0)
     assert job.commit(1).outcomes == [(1, "late")]
-    assert ticket in job.round.returned
+    assert ticket in job.unfinished
 
 
 def test_the_end_of_the_data_does_not_deadlock_20342():
@@ -84,7 +84,7 @@ def test_a_lost_aggregator_resumes_from_its_checkpoint_7767():
         iteration=job.round.iteration,
         examples=job.round.examples,
         next_ticket=job.round.next_ticket,
-        returned=job.round.returned,
+        returned=job.unfinished,
         aggregator_attempt=2,
     )
     successor = Job(workers=2, origin=origin).start()

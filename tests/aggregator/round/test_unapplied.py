@@ -92,7 +92,7 @@ CAUSES = {
 
 
 def fate_of(job, ticket):
-    if ticket in job.round.returned:
+    if ticket in job.unfinished:
         return REQUEUED
     return LEFT_OUT if ticket in chain.from_iterable(job.round.given_up) else DISCARDED
 

@@ -3,10 +3,9 @@
 A dataset that only has another length is left to `resuming.py`.
 """
 
-from dataclasses import replace
 from typing import Final
 
-from msgspec import UnsetType
+from msgspec import UnsetType, structs
 
 from backupsync import reasons
 from backupsync_aggregator.round import events
@@ -89,4 +88,4 @@ def _restart(state: State, event: events.MemberReady, *, only_data_shards: bool)
     state.tickets.per_epoch = event.batches_per_epoch
     state.tickets.limit = None
     resuming.move(state, before, TicketPosition(0), event.batches_per_epoch)
-    state.origin = replace(state.origin, stream=SavedStream())
+    state.origin = structs.replace(state.origin, stream=SavedStream())

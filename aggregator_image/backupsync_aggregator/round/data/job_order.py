@@ -33,12 +33,11 @@ def choose_grouping(
         return LengthGrouping(*progress[GROUPING])
     if header is not None and header.grouping:
         return LengthGrouping(*header.grouping)
-    ticket_size = training.batch_size * spec.aggregation.steps
-    window = _WINDOW_STEPS * spec.aggregation.total * ticket_size
+    window = _WINDOW_STEPS * spec.aggregation.total * spec.ticket_size
     planned_examples = training.examples
     if training.iterations is not None:
         gradients_per_update = 1 if spec.aggregation.mode is Mode.ASYNC else spec.aggregation.workers
-        planned_examples = training.iterations * gradients_per_update * ticket_size
+        planned_examples = training.iterations * gradients_per_update * spec.ticket_size
     if planned_examples is not None:
         window = min(window, planned_examples // _MIN_WINDOWS_PER_JOB)
     batches = max(1, window // training.batch_size)

@@ -10,6 +10,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
+from backupsync.spec.training import PREFETCH_FACTOR
 
 _ANY_RANK: Final = -1
 """For a new ticket that is for no worker in particular, so that it gets the full batch size."""
@@ -22,6 +23,11 @@ def runs_to_the_end(seed: int, ticket: int) -> bool:
     are therefore unbiased, while other slow steps are cut short.
     """
     return blake2b(b"to-the-end:%d:%d" % (seed, ticket), digest_size=1).digest()[0] % FULL_BATCH_SHARE == 0
+
+
+def count_read_ahead(loader_processes: int) -> int:
+    """Return how many of its next tickets are reserved for a worker, so that it can prefetch them."""
+    return max(1, PREFETCH_FACTOR * loader_processes)
 
 
 class GivenUp(NamedTuple):
@@ -47,11 +53,9 @@ class TicketAllocator:
         self.offset = 0
         """With `minBatchSize`, how many examples of `next` were already handed out in smaller tickets."""
         self.per_epoch: int | None = None
-        """The number of full-size mini-batches in an epoch; None while that is unknown."""
         self.limit: int | None = None
-        """The total number of mini-batches in the job: those of an epoch times the epochs. None if the job
-        does not end by epochs, or the dataset's length is unknown. A stream with `examples` has a limit that
-        rises as needed."""
+        """The job's total mini-batches, if it has `epochs` of a known length. For a stream with `examples`,
+        it rises as needed."""
         self.requeues = requeues
         """Whether a mini-batch whose gradient came too late is computed again, instead of being discarded."""
         self._returned = sorted(returned)
@@ -175,7 +179,7 @@ class TicketAllocator:
         if self.limit is None or self.index(ticket) < self.limit:
             bisect.insort(self._returned, ticket)
 
-    def record_failure(self, ticket: int, *, requeued: bool = False) -> bool:
+    def record_failure(self, ticket: int, *, requeued: bool) -> bool:
         """Requeue a lost worker's ticket, unless it is `requeued`; return False if it is left out instead.
 
         That happens after more than `maxRequeues` lost workers, so that a mini-batch that crashes its worker

@@ -66,7 +66,6 @@ class DataShardsState:
         """Whether a data shard has ended its current pass, and has examples for another."""
         self.handovers = DataShardHandovers(positions.total)
         self.is_exact = is_exact
-        """Whether a data shard continues with the same examples after a restore; None until one was tried."""
         self.trial_index: int | None = None
         """The data shard whose worker is asked to test a restore, before the first exchange; or None."""
         self.obstacles: dict[MemberId, Mobility | None] = {}
@@ -103,7 +102,7 @@ class StreamsState:
         self.shared = StateHistory(saved.shared)
         """The saved states of a stream that every worker reads."""
         self.data_shards: DataShardsState | None = None
-        """The progress and the readers of the stream's data shards. None if the stream is not sharded."""
+        """None if the stream is not sharded."""
         self.starts = StreamStarts(saved)
         self.cannot_restart = False
         """Whether the stream, or one of its data shards, had no examples in a later pass."""

@@ -6,10 +6,9 @@ from backupsync.spec import AggregationSpec, BelowQuorum, Mode
 
 
 class QuorumChange(Enum):
-    """Whether a job has enough live workers, or else waits for more, trains with fewer, or must fail."""
+    """Whether a job that lacks workers now begins to train with fewer, or must fail."""
 
-    FINE = "fine"
-    BELOW = "below"
+    NONE = "none"
     SHRUNK = "shrunk"
     FAIL = "fail"
 
@@ -129,15 +128,15 @@ class Quorum:
         self._minimum_since = _since(self._minimum_since, live < minimum, now)
         self._below_since = _since(self._below_since, live < self.needed, now)
         if self._below_since is None:
-            return QuorumChange.FINE
+            return QuorumChange.NONE
         if self._policy.policy is BelowQuorum.FAIL and self.begun:
             return QuorumChange.FAIL
         can_shrink = shrinks and live >= minimum
         if self.excused and not can_shrink:
-            return QuorumChange.BELOW
+            return QuorumChange.NONE
         since = self._minimum_since if shrinks and live < minimum else self._below_since
         if since is None or now - since < self._policy.deadline_seconds:
-            return QuorumChange.BELOW
+            return QuorumChange.NONE
         if not can_shrink:
             return QuorumChange.FAIL
         self.shrunk = max(minimum, live)

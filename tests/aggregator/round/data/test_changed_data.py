@@ -79,7 +79,7 @@ def test_other_data_is_refused_before_any_ticket_and_the_progress_stays(before, 
 def test_restart_reads_other_data_from_its_start(before, after):
     job = enter(resumed(stopped(before), after, **RESTART), 0, 1, changed=before == after or None)
     assert first_reads(job) == ([[(0, 0)], [(1, 0)]] if after == "sharded" else [0, 1])
-    assert (job.round.iteration, job.round.examples, job.round.stream.starts) == (3, 24, {})
+    assert (job.round.iteration, job.round.examples, job.round.saved().stream.starts) == (3, 24, {})
     assert job.round.iterations_total == (3 + 5 if after == "dataset" else None)
     assert [line.reason for line in job.emitted.lines(Noticed)] == ["DataChanged"]
 
@@ -110,7 +110,7 @@ def test_a_change_of_one_data_shard_restarts_all_of_them_once():
     job.push(0, 1)
     job.on(events.MemberReady(member(1), 4, None, None, mobility="movable", stream_changed=True))
     job.push(0, 1)
-    assert job.round.stream.shards[1].position == 2
+    assert job.round.saved().stream.shards[1].position == 2
 
 
 def test_each_worker_is_asked_for_its_data_shard_until_it_has_answered():

@@ -37,4 +37,4 @@ def test_a_late_report_of_an_example_that_is_left_out_does_not_cost_its_mini_bat
     job.ready(1)
     accepted += train(job, {1, 2})
     assert sorted(accepted) == [0, *range(3, 40)]
-    assert job.round.lost.total == 2
+    assert job.lost_examples.total == 2

@@ -58,7 +58,7 @@ def train(job, unreadable=(), not_finite=(), skipped=(), needs_full=False) -> li
 def test_every_readable_example_is_trained_on_once(workers, backups, unreadable):
     job = job_over(40, workers, backups, epochs=1, maxLeftOut=0.1)
     assert train(job, unreadable) == sorted(set(range(40)) - unreadable)
-    assert (job.round.reason, job.round.lost.total) == ("Completed", len(unreadable))
+    assert (job.round.reason, job.lost_examples.total) == ("Completed", len(unreadable))
 
 
 def test_the_survivors_of_lost_workers_leave_out_only_the_example_too():
@@ -107,7 +107,7 @@ def test_a_mini_batch_that_is_not_finite_counts_with_its_good_examples_and_a_res
     (finish,) = job.emitted.all(Finish)
     assert (finish.outcome, finish.reason, finish.trained) == ("Failed", "TooMuchLeftOut", False)
     assert mentions(finish.message, "maxLeftOut = 0.01", "8 examples", "NaN", "raise maxLeftOut")
-    assert (job.round.iteration, job.round.lost.final, job.round.given_up.not_finite) == (11, 4, (12,))
+    assert (job.round.iteration, job.lost_examples.final, job.round.given_up.not_finite) == (11, 4, (12,))
 
 
 def test_a_loss_in_the_last_mini_batch_fails_the_job_too():
@@ -138,4 +138,4 @@ def test_a_few_bad_mini_batches_early_in_a_long_job_and_skipped_ones_do_not_fail
 def test_a_stream_of_unknown_length_may_lose_a_hundred_mini_batches_before_its_end_is_known():
     job = job_over(None, epochs=1)
     train(job, not_finite=range(0, 10**6, 2 * BATCH))
-    assert (job.round.reason, job.round.lost.total) == ("TooMuchLeftOut", 101 * BATCH)
+    assert (job.round.reason, job.lost_examples.total) == ("TooMuchLeftOut", 101 * BATCH)

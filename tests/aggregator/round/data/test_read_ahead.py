@@ -88,7 +88,7 @@ def test_lost_workers_do_not_change_the_updates_of_a_job_without_backups(policy,
             job.ready(rank, -1)
         else:
             push_any(job, rng)
-        applied = set(range(job.round.next_ticket)) - set(job.round.returned) | job.ledger.spent
+        applied = set(range(job.round.next_ticket)) - set(job.unfinished) | job.ledger.spent
         assert applied == set(range(3 * job.round.iteration))
     assert job.round.iteration == 40
 
@@ -123,7 +123,7 @@ def test_a_resumed_job_trains_on_exactly_what_was_reserved_or_not_handed_out(see
     first = job_with_loaders(3, 1, batches=60)
     for _ in range(10 * seed + 5):
         push_any(first, rng)
-    stopped = first.round
+    stopped = first.round.saved()
     origin = Origin(
         stopped.iteration, stopped.examples, stopped.next_ticket, stopped.returned, aggregator_attempt=2
     )

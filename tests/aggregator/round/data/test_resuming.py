@@ -19,7 +19,7 @@ class Resumable(Job):
     """A job whose workers read a real dataset. Worker 0 is three times slower than the others."""
 
     def __init__(self, rows, training, stopped=None, *, backups=0, steps=None, **aggregation):
-        origin = None if stopped is None else origin_of(stopped.round)
+        origin = None if stopped is None else origin_of(stopped.round.saved())
         aggregation = {"droppedBatches": "Requeue", "localSteps": steps} | aggregation
         super().__init__(2, backups, origin=origin, training=training, aggregation=aggregation)
         self.ledger.check = lambda *_: None  # it expects consecutive tickets
@@ -132,7 +132,7 @@ def test_unchanged_settings_keep_the_saved_tickets(smallest):
     training = {"batchSize": 16, "minBatchSize": smallest}
     first = Resumable(1000, training, backups=1).train(23)
     second = Resumable(1000, training, first)
-    assert set(first.round.returned) <= set(second.round.returned)
+    assert set(first.unfinished) <= set(second.unfinished)
     assert (second.emitted.lines(Regrouped), second.warnings) == ([], {})
 
 

@@ -198,7 +198,7 @@ def test_the_ticket_of_an_exhausted_worker_goes_to_another():
     job = Job(workers=2).start()
     ticket = job.assignments[MemberId(1, 1)].ticket
     job.exhaust(1)
-    assert ticket in job.round.returned
+    assert ticket in job.unfinished
 
 
 def test_epochs_of_data_without_a_length_end_with_the_data():

@@ -42,9 +42,9 @@ def test_a_successor_continues_where_the_checkpoint_left_off():
 def test_a_restarted_aggregator_assigns_the_unfinished_tickets_first():
     job = Job(workers=2).start()
     job.commit(0)
-    assert job.round.returned == (0, 1, 2, 3), "accepted but not applied, reserved, in flight"
+    assert job.unfinished == (0, 1, 2, 3), "accepted but not applied, reserved, in flight"
     job.commit(1)
-    assert job.round.returned == (2, 3), "0 and 1 were applied"
+    assert job.unfinished == (2, 3), "0 and 1 were applied"
     assert job.round.next_ticket == 4
 
 
@@ -150,7 +150,7 @@ def test_a_stopped_job_does_not_reassign_a_requeued_ticket_that_was_applied():
     applied = {c.ticket for update in job.emitted.updates for c in update.contributions}
     assert ticket in applied
     job.ask(stop=True)
-    assert not applied & set(job.round.returned)
+    assert not applied & set(job.unfinished)
 
 
 def test_with_requeue_an_incomplete_batch_comes_back_and_one_that_is_not_finite_does_not():

@@ -56,6 +56,6 @@ def test_only_an_incomplete_gradient_can_be_resent(rank):
 def test_a_gradient_that_cannot_be_resent_is_dropped_and_its_ticket_requeued():
     job = job_after_a_failover(resending=False)
     assert (0, "dropped", "incomplete") in job.emitted.recorded
-    assert job.assignments[member(0)].ticket in job.round.returned
+    assert job.assignments[member(0)].ticket in job.unfinished
     worker = job.round.members[member(0)]
     assert (worker.commits, worker.accepted, worker.dropped) == (1, 0, 1)

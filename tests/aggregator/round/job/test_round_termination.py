@@ -147,8 +147,8 @@ def test_tickets_of_a_suspended_job_go_out_again_when_it_resumes():
     job = Job(workers=2).start()
     job.push(0)
     job.ask(stop=True)
-    assert job.round.returned == (0, 1, 2, 3)
-    origin = Origin(next_ticket=job.round.next_ticket, returned=job.round.returned, aggregator_attempt=2)
+    assert job.unfinished == (0, 1, 2, 3)
+    origin = Origin(next_ticket=job.round.next_ticket, returned=job.unfinished, aggregator_attempt=2)
     resumed = Job(workers=2, origin=origin).start()
     assert [resumed.assignments[MemberId(r, 1)].ticket for r in (0, 1)] == [0, 1]
 

@@ -43,5 +43,5 @@ def test_it_falls_back_on_a_loss_that_the_desired_backups_would_tolerate():
 def test_a_successor_takes_it_over_unless_the_manifest_has_changed(workers, choose, required):
     before = Job(4, aggregation=ADAPT).start()
     before.on(events.SplitChosen(3, 4))
-    origin = Origin(aggregator_attempt=2, chosen=before.round.chosen)
+    origin = Origin(aggregator_attempt=2, chosen=before.round.saved().chosen)
     assert Job(workers, origin=origin, aggregation={"choose": choose}).start().round.required == required

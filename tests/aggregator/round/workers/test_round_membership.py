@@ -47,7 +47,7 @@ def test_a_worker_that_leaves_loses_its_assignment_and_its_tickets_come_back_fir
     emitted = job.leave(0)
     assert emitted.recorded == [(0, "dropped", "not-live")]
     assert events_of(emitted) == [(0, 1, "lost")]
-    assert {lost.ticket, *lost.next_tickets} <= set(job.round.returned)
+    assert {lost.ticket, *lost.next_tickets} <= set(job.unfinished)
     assert job.round.members[MemberId(0, 1)].state == "Lost"
     job.enter(0)
     assert job.assignments[MemberId(0, 1)].ticket == lost.ticket

@@ -199,9 +199,7 @@ def awaited_data_shards(trained: Trained) -> list[int]:
 
 def is_far_behind(trained: Trained, index: int) -> bool:
     """Whether a data shard has been trained on so much less than the others that the user should know."""
-    return index in _behind(trained, WARNING_DEVIATIONS) and trained[index] < FAR_BEHIND_SHARE * _mean(
-        trained
-    )
+    return index in awaited_data_shards(trained) and trained[index] < FAR_BEHIND_SHARE * _mean(trained)
 
 
 def _behind(batches: Mapping[int, float], deviations: float = BEHIND_DEVIATIONS) -> list[int]:

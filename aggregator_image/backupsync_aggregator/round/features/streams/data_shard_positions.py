@@ -66,7 +66,14 @@ class DataShardPositions:
     @classmethod
     def restored(cls, saved: SavedStream) -> Self:
         """Restore the positions of the data shards in a checkpoint."""
-        return cls([_restored(data_shard) for _, data_shard in sorted(saved.shards.items())])
+        return cls(
+            [
+                DataShardProgress(
+                    own.position, own.trained, set(own.finished), states=StateHistory(own.state)
+                )
+                for _, own in sorted(saved.shards.items())
+            ]
+        )
 
     @classmethod
     def estimated(cls, total: int, finished_batches: int) -> Self:
@@ -138,23 +145,18 @@ class DataShardPositions:
 
     def saved(self, unfinished: Collection[int]) -> dict[int, SavedDataShard]:
         """Return each data shard for a checkpoint, in which the `unfinished` tickets count as not read."""
-        return dict(enumerate(self._saved(unfinished)))
-
-    def _saved(self, unfinished: Collection[int]) -> Iterator[SavedDataShard]:
-        for progress in self.progress:
-            saved = DataShardProgress(progress.position, finished=set(progress.finished))
+        saved = {}
+        for index, progress in enumerate(self.progress):
+            after = DataShardProgress(progress.position, finished=set(progress.finished))
             for number, ticket in progress.tickets.items():
                 if ticket not in unfinished:
-                    saved.finish(number)
-            state = progress.states.before(saved.position)
-            yield SavedDataShard(saved.position, state, tuple(sorted(saved.finished)), progress.trained)
+                    after.finish(number)
+            state = progress.states.before(after.position)
+            saved[index] = SavedDataShard(
+                after.position, state, tuple(sorted(after.finished)), progress.trained
+            )
+        return saved
 
     def _unbind(self, ticket: int) -> None:
         if (batch := self.batch_of.pop(ticket, None)) is not None:
             del self.progress[batch.shard.index].tickets[batch.number]
-
-
-def _restored(saved: SavedDataShard) -> DataShardProgress:
-    return DataShardProgress(
-        saved.position, saved.trained, set(saved.finished), states=StateHistory(saved.state)
-    )

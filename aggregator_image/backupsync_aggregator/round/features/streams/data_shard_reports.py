@@ -12,7 +12,6 @@ from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerS
 
 
 def _ensure_data_shards(state: State) -> DataShardsState:
-    """Return the state that tracks a stream's data shards, and create it if there is none yet."""
     return state.streams.data_shards or create_state(state)
 
 
@@ -40,8 +39,6 @@ def _warn_if_estimated(state: State, data_shards: DataShardsState) -> None:
 def on_state(state: State, event: events.StreamStateTaken) -> None:
     """Store a data shard's `state_dict`, if the worker that sent it is the one that now reads it."""
     data_shards = _ensure_data_shards(state)
-    if data_shards is None:
-        return
     data_shard = event.data_shard or DataShard(event.member.rank, data_shards.positions.total)
     if _is_reader(data_shards, event.member.rank, data_shard):
         progress = data_shards.positions.progress[data_shard.index]

@@ -56,12 +56,6 @@ cannot move. Among equal workers, chance causes far fewer waits.
 """
 
 
-def set_up(state: State) -> None:
-    """Restore the positions of a sharded stream's data shards, if the job's checkpoint has any."""
-    if state.origin.stream.shards:
-        create_state(state)
-
-
 def create_state(state: State) -> DataShardsState:
     """Create and return the state that tracks a stream's data shards, from the checkpoint if it has any."""
     saved = state.origin.stream

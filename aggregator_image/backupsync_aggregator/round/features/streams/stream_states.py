@@ -38,7 +38,6 @@ class SavedDataShard:
     finished: tuple[int, ...]
     """The later mini-batches that are already applied or given up."""
     trained: int
-    """How many of its mini-batches have been part of an update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +46,6 @@ class SavedStream:
 
     shared: SavedState | None = None
     shards: dict[int, SavedDataShard] = field(default_factory=dict)
-    """The progress in each data shard, by index."""
     total: int | None = None
     """The number of data shards; None if all workers share the stream."""
     is_exact: bool | None = None

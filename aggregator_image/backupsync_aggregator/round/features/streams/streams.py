@@ -1,5 +1,6 @@
 """Handles what workers report about a stream: its states, its end, and that they are catching up with it."""
 
+from collections.abc import Collection
 from copy import copy
 from itertools import chain
 from typing import Final
@@ -8,7 +9,6 @@ from backupsync import reasons
 from backupsync.protocol.wire.messages import DataShard, Ending, StreamStart
 from backupsync.protocol.wire.stream_start import is_other_order, overlap
 from backupsync_aggregator.round import events
-from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.features.states import StreamPosition, StreamsState
 from backupsync_aggregator.round.features.streams import data_shard_reports
 from backupsync_aggregator.round.features.streams.stream_states import SHARED, SavedState, SavedStream
@@ -121,24 +121,15 @@ def _first_unfinished(state: State) -> int:
     return min((state.tickets.next, *state.unfinished_tickets(), *given_up))
 
 
-def saved(state: State, given_up: GivenUp) -> SavedStream:
-    """Return a stream's states and positions for a checkpoint. A resumed job retries the `given_up`."""
+def saved(state: State, unfinished: Collection[int]) -> SavedStream:
+    """Return a stream's states and positions for a checkpoint, which has these `unfinished` tickets."""
     data_shards = state.streams.data_shards
     starts = copy(state.streams.starts.digests)
     seeds = dict(state.streams.starts.seeds)
     if data_shards is None:
         return SavedStream(state.streams.shared.before(_first_unfinished(state)), starts=starts, seeds=seeds)
-    unfinished = {*state.unfinished_tickets(), *chain.from_iterable(given_up)}
-    positions = data_shards.positions
-    return SavedStream(
-        None,
-        positions.saved(unfinished),
-        positions.total,
-        data_shards.is_exact,
-        data_shards.passes,
-        starts,
-        seeds,
-    )
+    progress = data_shards.positions.saved(unfinished)
+    return SavedStream(None, progress, len(progress), data_shards.is_exact, data_shards.passes, starts, seeds)
 
 
 def position_loss(state: State) -> str:
@@ -155,11 +146,9 @@ def position_loss(state: State) -> str:
     unfinished = (positions.progress[index] for index in positions.unfinished())
     if any(progress.position and not progress.states.before(progress.position) for progress in unfinished):
         return _NO_STATE
-    return (
-        ""
-        if data_shards.is_exact
-        else "the state of a data shard is not known to restore its examples exactly"
-    )
+    if not data_shards.is_exact:
+        return "the state of a data shard is not known to restore its examples exactly"
+    return ""
 
 
 def start_for(state: State, worker: WorkerState, assignment: Assignment) -> bytes | None:

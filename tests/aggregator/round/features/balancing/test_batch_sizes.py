@@ -182,7 +182,7 @@ def test_each_epoch_has_every_example_once_despite_changing_speeds_crashes_and_a
             maxRequeues=50,
         ).train(until=until, crashes=lambda: draw.random() < 0.01)
 
-    stopped = (first := train(None, 30)).round
+    stopped = (first := train(None, 30)).round.saved()
     origin = Origin(
         30, stopped.examples, stopped.next_ticket, stopped.returned, next_offset=stopped.next_offset
     )

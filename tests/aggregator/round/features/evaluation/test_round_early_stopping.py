@@ -52,18 +52,18 @@ def test_it_ends_with_the_last_of_these_values(rule, values, expected):
 def test_a_restarted_aggregator_keeps_the_patience_count():
     first = early_stopping_job(PATIENT)
     scores(first, 1, 2)
-    second = early_stopping_job(PATIENT, Origin(plateau=first.round.plateau))
+    second = early_stopping_job(PATIENT, Origin(plateau=first.round.saved().plateau))
     scores(second, 2)
     assert second.emitted.finish == ("Succeeded", "StoppedEarly")
     scores(
-        early_stopping_job(PATIENT, Origin(plateau=second.round.plateau)), 2, 2
+        early_stopping_job(PATIENT, Origin(plateau=second.round.saved().plateau)), 2, 2
     )  # patience resets on resume
 
 
 def test_patience_resets_even_if_a_last_evaluation_exceeded_it():
     first = early_stopping_job(PATIENT | {"noBetterFor": 3})
     scores(first, 1, 2, 2, 2)
-    resumed = early_stopping_job(PATIENT, Origin(plateau=first.round.plateau))
+    resumed = early_stopping_job(PATIENT, Origin(plateau=first.round.saved().plateau))
     scores(resumed, 2, 2)
     assert resumed.round.reason == "StoppedEarly"
 
@@ -143,7 +143,7 @@ def test_only_three_errors_in_a_row_end_the_job(value):
     first = early_stopping_job({"below": 0.0})
     fail(first, 2)
     scores(first, value)
-    resumed = early_stopping_job({"below": 0.0}, Origin(evaluations=first.round.evaluations))
+    resumed = early_stopping_job({"below": 0.0}, Origin(evaluations=first.round.saved().evaluations))
     fail(resumed, 3)
     assert resumed.emitted.finish == ("Failed", "NoValidEvaluation")
 
@@ -151,7 +151,7 @@ def test_only_three_errors_in_a_row_end_the_job(value):
 def test_the_first_errors_are_counted_across_a_resume():
     first = early_stopping_job(PATIENT)
     fail(first, 2)
-    resumed = early_stopping_job(PATIENT, Origin(evaluations=first.round.evaluations))
+    resumed = early_stopping_job(PATIENT, Origin(evaluations=first.round.saved().evaluations))
     fail(resumed, 1)
     assert resumed.round.reason == "NoValidEvaluation"
 

@@ -61,7 +61,7 @@ def test_one_that_the_job_does_not_need_is_of_the_current_parameters():
 def test_a_checkpoint_records_it_until_it_is_repeated(need):
     job = evaluating_1_at_iteration_3(need)
     job.leave(0)
-    assert job.round.evaluations.earlier == 1
+    assert job.round.saved().evaluations.earlier == 1
 
 
 @each_need
@@ -81,7 +81,10 @@ def test_an_evaluate_that_kills_every_worker_fails_the_job(need, backups):
     assert job.emitted.finish == ("Failed", "EvaluationLost")
     assert 3 <= len(requested(job)) <= 3 + 2 * backups
     assert mentions(job.round.message, f"{need}.metric = 'm'", "iteration 1", "stallSeconds", "--resume")
-    assert job.round.evaluations.earlier == 1 or (job.round.iteration, job.round.evaluations.due) == (1, True)
+    assert job.round.saved().evaluations.earlier == 1 or (
+        job.round.iteration,
+        job.round.saved().evaluations.due,
+    ) == (1, True)
 
 
 def test_the_loss_of_all_workers_at_once_does_not_use_up_its_tries():

@@ -288,7 +288,7 @@ def test_the_last_update_of_the_data_has_what_is_left():
 def test_a_checkpoint_has_the_whole_tickets_of_an_unfinished_update():
     job = without(job_of(4), 3)
     push(job, 0)
-    assert [ticket for ticket in job.round.returned if ticket < 8] == [4, 5, 6, 7]
+    assert [ticket for ticket in job.unfinished if ticket < 8] == [4, 5, 6, 7]
     assert job.ask(suspend=True).finish is None
     assert push(job, 1, 2).finish == ("Suspended", "Suspended")
     assert job.round.iteration == 2

@@ -85,7 +85,7 @@ class Simulation:
 
     def smallest_share(self) -> float:
         """Return the examples of the data shard that was trained on least, over the mean."""
-        total = self.job.round.stream.total
+        total = self.job.round.saved().stream.total
         examples = Counter()
         for example, times in self.trained.items():
             examples[example % total] += times
@@ -94,7 +94,7 @@ class Simulation:
     def lost_or_repeated(self) -> float:
         """Return their share of the trained examples. Those in a present reader's buffer are not lost."""
         wrong = sum(times - 1 for times in self.trained.values())
-        for index in range(self.job.round.stream.total):
+        for index in range(self.job.round.saved().stream.total):
             readers = [reader for (_, shard), reader in self.readers.items() if shard.index == index]
             reader = max(readers, key=lambda reader: reader.number)
             read = {offset * reader.shard.total + index for offset in range(reader.offset)}

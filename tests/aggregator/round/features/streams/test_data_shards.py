@@ -39,15 +39,15 @@ def send_state(job, rank, first, shard=None):
 
 def origin_of(job) -> Origin:
     """Where a job resumes from this one's checkpoint, which is stored as JSON."""
-    stored = json.loads(json.dumps(msgspec.to_builtins(job.round.stream, str_keys=True)))
+    stored = json.loads(json.dumps(msgspec.to_builtins(job.round.saved().stream, str_keys=True)))
     given_up = [ticket for tickets in job.round.given_up for ticket in tickets]
     return Origin(
         iteration=job.round.iteration,
         examples=job.round.examples,
         next_ticket=job.round.next_ticket,
-        returned=(*job.round.returned, *given_up),
+        returned=(*job.unfinished, *given_up),
         stream=msgspec.convert(stored, SavedStream, str_keys=True),
-        batching=job.round.batching,
+        batching=job.round.saved().batching,
     )
 
 
@@ -217,7 +217,7 @@ def test_scaling_fails_a_job_whose_data_shards_would_overlap_and_keeps_their_pos
     assert mentions(
         job.round.message, f"{workers} workers and 3 data shards", "with 3 workers", "changedData"
     )
-    assert [shard.position for shard in job.round.stream.shards.values()] == [1, 1, 1]
+    assert [shard.position for shard in job.round.saved().stream.shards.values()] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("workers", [2, 4])
@@ -225,7 +225,7 @@ def test_a_stream_that_samples_can_be_scaled(workers):
     job = sharded_job(3, mobility="samples")
     job.push(0, 1, 2)
     job.scale(workers)
-    assert (job.emitted.finish, warnings(job), job.round.stream.total) == (None, {}, workers)
+    assert (job.emitted.finish, warnings(job), job.round.saved().stream.total) == (None, {}, workers)
 
 
 @pytest.mark.parametrize("workers", [2, 4])
@@ -265,7 +265,7 @@ def test_data_shards_whose_state_turns_out_unusable_are_not_divided_again():
     job.scale(2)
     job.mobility = "unusable-state"
     job.push(0, 1)
-    assert job.round.stream.total == 3
+    assert job.round.saved().stream.total == 3
     assert warnings(job) == {}
 
 
@@ -304,7 +304,7 @@ def test_the_count_of_a_worker_that_chooses_its_own_mini_batches_is_followed():
     job.push(0, 1)
     job.on(events.DataShardBatchRead(member(1), job.assignments[member(1)].ticket, 12))
     job.push(1)
-    saved = job.round.stream.shards
+    saved = job.round.saved().stream.shards
     assert (saved[1].position, saved[1].state.data, saved[0].state) == (11, b"10", None)
 
 

@@ -36,16 +36,16 @@ def test_a_joining_worker_gets_the_latest_state_before_every_unfinished_ticket_u
     job = stream_job()
     for _ in range(3):
         job.push(0, 1)
-    assert min(job.round.returned) == 6
+    assert min(job.unfinished) == 6
     for first in (2, 6, 7):
         send_state(job, 0, first)
     job.leave(1)
     job.enter(1)
     assert job.assignments[member(1)].stream_state == b"6"
-    assert job.round.stream == SavedStream(SavedState(6, b"6"))
+    assert job.round.saved().stream == SavedStream(SavedState(6, b"6"))
     job.push(0, 1)
     assert job.assignments[member(1)].stream_state is None
-    assert job.round.stream == SavedStream(SavedState(7, b"7"))
+    assert job.round.saved().stream == SavedStream(SavedState(7, b"7"))
 
 
 def test_a_checkpoint_has_a_state_before_the_skipped_mini_batches_that_a_resume_tries_again():
@@ -55,7 +55,7 @@ def test_a_checkpoint_has_a_state_before_the_skipped_mini_batches_that_a_resume_
     for first in (1, 2):
         send_state(job, 0, first)
     assert job.round.given_up.declined == (1,)
-    assert job.round.stream == SavedStream(SavedState(1, b"1"))
+    assert job.round.saved().stream == SavedStream(SavedState(1, b"1"))
 
 
 def test_states_that_wait_for_an_unfinished_ticket_are_limited():
