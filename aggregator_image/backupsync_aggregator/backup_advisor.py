@@ -39,10 +39,8 @@ class BackupAdvisor:
         """Record a trace line, and compute the advice again if it closes a window."""
         self._collector.on(line)
         if isinstance(line, Resized) and self.choice and (line.required, line.backups) != self._described:
-            split = f"N = {line.required}, b = {line.backups}"
-            self._set_choice(
-                SplitChoice(reasons.SPLIT_UNKNOWN, f"the new split, {split}, has not been timed yet")
-            )
+            message = f"the new split, N = {line.required}, b = {line.backups}, has not been timed yet"
+            self._set_choice(SplitChoice(reasons.SPLIT_UNKNOWN, message))
         if closes_window:
             self._evaluate()
             self._collector.reset_arrivals()
@@ -67,13 +65,8 @@ class BackupAdvisor:
         best = advice.best
         assert current is not None
         if best.speed < MIN_SPEEDUP * current.speed:
-            self._set_choice(
-                SplitChoice(
-                    reasons.SPLIT_KEPT,
-                    "no other split into workers (N) and backup workers (b) is at least 5 % faster than "
-                    f"{current.split}",
-                )
-            )
+            message = "no other split into workers (N) and backup workers (b) is at least 5 % faster than"
+            self._set_choice(SplitChoice(reasons.SPLIT_KEPT, f"{message} {current.split}"))
         elif spec.aggregation.choose is Choose.RECOMMEND:
             self._set_choice(SplitChoice(reasons.SPLIT_RECOMMENDED, advice.against(current)), best.workers)
         else:

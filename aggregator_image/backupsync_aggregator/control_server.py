@@ -17,7 +17,6 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 import msgspec
 
 from backupsync.protocol.control_api import SHARD_LOST, AggregatorStatus, Desired, LiveSettings
-from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync.runtime.atomic_files import write_atomically
 from backupsync.runtime.file_status import is_file
 from backupsync.upload import archive
@@ -126,13 +125,6 @@ class ServedProject(NamedTuple):
     token: str
 
 
-def served_project(launch: AggregatorLaunch) -> ServedProject | None:
-    """Return the uploaded code archive that the aggregator serves to the job's pods, or None."""
-    if not launch.project_archive:
-        return None
-    return ServedProject(Path(launch.project_archive), archive.project_token(launch.key()))
-
-
 class ControlServer:
     """Serves GET /status, /metrics, /healthz, /project and POST /control until closed."""
 
@@ -145,16 +137,12 @@ class ControlServer:
         metrics: Callable[[], bytes],
         project: ServedProject | None = None,
     ) -> None:
-        self._application = _Application(token, mailbox, metrics, project)
-        server_class: type[_Server]
-        if host == "*" and has_dual_stack():
-            host = "::"
-            server_class = _DualStackServer
-        else:
-            host = host.replace("*", "")
-            server_class = _Server
+        application = _Application(token, mailbox, metrics, project)
+        is_dual_stack = host == "*" and has_dual_stack()
+        server_class = _DualStackServer if is_dual_stack else _Server
+        host = "::" if is_dual_stack else host.replace("*", "")
         try:
-            self._server = make_server(host, port, self._application, server_class, _Handler)
+            self._server = make_server(host, port, application, server_class, _Handler)
         except (OSError, OverflowError) as error:
             raise CannotBind(
                 f"http {host}:{port}: cannot listen on this address: {error}; choose another port"
@@ -191,7 +179,6 @@ class _Server(ThreadingMixIn, WSGIServer):
         super().__init__(*arguments, **keywords)
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Serve a connection, closing the oldest one if the limit is exceeded."""
         with self._lock:
             self._open[request] = None
             if len(self._open) > CONNECTION_LIMIT:
@@ -202,7 +189,6 @@ class _Server(ThreadingMixIn, WSGIServer):
         super().process_request(request, client_address)
 
     def shutdown_request(self, request: Any) -> None:
-        """Close a connection that has been served."""
         with self._lock:
             self._open.pop(request, None)
         super().shutdown_request(request)
@@ -335,7 +321,6 @@ def _has_token(environ: dict[str, Any], token: str) -> bool:
 
 
 def _problem(desired: Desired) -> str | None:
-    """Return why the job's desired state, as posted to `/control`, is invalid; None if it is valid."""
     pairs = [(member.rank, member.attempt) for member in desired.members]
     if desired.workers < 1 or desired.backup_workers < 0:
         return (

@@ -1,4 +1,4 @@
-"""Builds what every aggregator takes from its launch configuration: trace, windows and desired state."""
+"""Builds what every aggregator takes from its launch configuration: trace, windows, server, desired state."""
 
 from pathlib import Path
 
@@ -7,10 +7,13 @@ import msgspec
 from backupsync.analysis.metrics.window_builder import WindowBuilder
 from backupsync.errors import BackupSyncError
 from backupsync.protocol.control_api import Desired
-from backupsync.protocol.launch_config import AggregatorLaunch, pod_storage
+from backupsync.protocol.launch_config import AggregatorLaunch, control_token, pod_storage
 from backupsync.runtime.library_versions import versions
 from backupsync.spec import JobSpec, Mode
 from backupsync.trace import Header
+from backupsync.upload import archive
+from backupsync_aggregator.control_server import ControlServer, Mailbox, ServedProject
+from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.trace_file import TraceFile
 
 
@@ -41,6 +44,18 @@ def windows_of(spec: JobSpec) -> WindowBuilder:
     """Return the object that groups the job's iterations into periods for comparing step times."""
     window = spec.stragglers.window
     return WindowBuilder(window.iterations, window.seconds, is_async=spec.aggregation.mode is Mode.ASYNC)
+
+
+def control_server_of(
+    launch: AggregatorLaunch, key: bytes, mailbox: Mailbox, metrics: Metrics
+) -> ControlServer:
+    """Start the HTTP server, which also serves any uploaded project to the job's pods. Raises CannotBind."""
+    project = None
+    if launch.project_archive:
+        project = ServedProject(Path(launch.project_archive), archive.project_token(key))
+    return ControlServer(
+        launch.http_host, launch.http_port, control_token(key), mailbox, metrics.render, project
+    )
 
 
 def desired_of(launch: AggregatorLaunch) -> Desired:

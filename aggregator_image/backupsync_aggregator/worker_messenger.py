@@ -1,11 +1,7 @@
 """Builds the messages to workers: tickets, parameters, outcomes, evaluation requests and dismissals."""
 
-from collections.abc import Callable
-from typing import Literal
-
 from msgspec import UNSET, UnsetType
 
-from backupsync.protocol.batch_ranges import LengthGrouping, OrderKind
 from backupsync.protocol.wire import messages as wire
 from backupsync.protocol.wire.schema import Schema, shared_buffers
 from backupsync.protocol.wire.shared_memory import SharedMemory
@@ -13,27 +9,19 @@ from backupsync.spec import WireSpec
 from backupsync_aggregator.checkpoints.tensor_files import Tensors
 from backupsync_aggregator.network.peers import Lease, Peer, Peers
 from backupsync_aggregator.network.transport import Sender, delta_messages
-from backupsync_aggregator.round.effects import AssignTicket
+from backupsync_aggregator.round.data.job_order import JobOrder
+from backupsync_aggregator.round.effects import AssignTicket, LeaveReason
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.store.interface import ParameterStore
-
-LeaveReason = Literal["succeeded", "failed", "suspended", "fenced", "restart", "scaled"]
 
 
 class Messenger:
     """Sends the messages to workers, leaving out the layout and parameters that a worker already has."""
 
     def __init__(
-        self,
-        peers: Peers,
-        sender: Sender,
-        spec: WireSpec,
-        aggregator_attempt: int,
-        order: Callable[[], OrderKind],
-        grouping: LengthGrouping | None = None,
+        self, peers: Peers, sender: Sender, spec: WireSpec, aggregator_attempt: int, order: JobOrder
     ) -> None:
         self._order = order
-        self._grouping = grouping
         self._peers = peers
         self._sender = sender
         self._spec = spec
@@ -78,10 +66,10 @@ class Messenger:
             serial=UNSET if serial is None else serial,
             ranges=dict(effect.ranges) if effect.ranges else UNSET,
             batches=effect.batches or UNSET,
-            order=self._order(),
+            order=self._order.kind,
             stream_state=effect.stream_state or UNSET,
             data_shards=effect.data_shards or UNSET,
-            grouping=self._grouping or UNSET,
+            grouping=self._order.grouping or UNSET,
             progress=store.rate.progress(),
         )
         self._sender.send(peer, assign)

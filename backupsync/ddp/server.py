@@ -6,7 +6,7 @@ The caller owns the socket: a job's aggregator, or the process that rank 0 start
 import math
 from collections.abc import Callable, Mapping, Sequence
 from statistics import median
-from typing import Final
+from typing import Final, Literal
 
 from msgspec import UNSET, structs
 
@@ -35,6 +35,13 @@ _SAME_PASSES: Final = "all ranks must run the same number of backward passes, un
 _PING_SECONDS: Final = 1.0
 """The interval between pings to a rank. Only a send reveals a closed connection."""
 
+STATE_AFTER: Final[dict[str, Literal["Live", "Lost", "Fenced"]]] = {
+    "joined": "Live",
+    "lost": "Lost",
+    "released": "Fenced",
+}
+"""A worker's state after each event of a `Membership` line."""
+
 
 class RankServer:
     """The aggregator's side of a DDP job, which authenticates its processes and answers their messages.
@@ -57,14 +64,13 @@ class RankServer:
         processes: int,
         send: Callable[[bytes, Sequence[Buffer]], bool],
         record: Callable[[Line], None],
-        iteration: int = 0,
         skip_policy: SkipPolicy | None = None,
         same_rank_remedy: str = "",
         only_observes: bool = False,
         log: Callable[[str], None],
         timeout_seconds: float = 10.0,
     ) -> None:
-        self.iteration = iteration
+        self.iteration = 0
         self.examples = 0
         self.live: dict[int, str] = {}
         """The device of each worker whose ranks are all connected; empty until its first iteration."""
@@ -87,7 +93,7 @@ class RankServer:
         self._hangs = HangDetector(0, processes, timeout_seconds)
         self._waiting = WaitAnalyzer()
         self._agents: dict[bytes, int] = {}
-        """Maps the ZeroMQ identity of each torchrun agent's connection to the index of its worker."""
+        """The worker of each agent's route."""
         self._asked_for_stack: set[int] = set()
         """The unresponsive ranks whose stack has been requested since the job last made progress."""
         self.silent: dict[int, float] = {}
@@ -103,9 +109,7 @@ class RankServer:
         self._decider = Decider(0, 0)
         self._findings = Findings(same_rank_remedy, only_observes=only_observes)
         self._ranks: dict[bytes, int] = {}
-        """The rank of each route, which is ZeroMQ's identity of a connection."""
         self._routes: dict[int, bytes] = {}
-        """The ZeroMQ identity of each connected rank's connection, by rank."""
         self._exiting: dict[bytes, int] = {}
         """By route, the ranks whose script has returned. They send heartbeats until they exit."""
         self._previous_attempt: set[bytes] = set()
@@ -254,7 +258,11 @@ class RankServer:
         self.standstill = standstill
         self.note = note.message if note else ""
         if standstill is not None:
-            self._on_standstill(standstill, iteration_seconds)
+            if self.hang or self._hangs.is_hang(standstill, iteration_seconds):
+                self.hang = standstill
+                self._log_hang(standstill)
+            if standstill.cause == "Unresponsive":
+                self._ask_for_stacks(standstill.ranks)
             return
         if self.hang is not None:
             self._log("the ranks are making progress again")
@@ -264,13 +272,6 @@ class RankServer:
             self._asked_for_stack.clear()
         else:
             self._log_note(note)
-
-    def _on_standstill(self, standstill: Hang, iteration_seconds: float) -> None:
-        if self.hang or self._hangs.is_hang(standstill, iteration_seconds):
-            self.hang = standstill
-            self._log_hang(standstill)
-        if standstill.cause == "Unresponsive":
-            self._ask_for_stacks(standstill.ranks)
 
     def _ask_for_stacks(self, ranks: Sequence[int]) -> bool:
         """Ask the agents once for the stacks of unresponsive ranks, and return whether any was asked."""
@@ -385,15 +386,7 @@ class RankServer:
             self._updated_warnings[warning.reason] = warning
 
     def _record_warning(self, warning: Remark, now: float) -> None:
-        self._record(
-            Noticed(
-                at=now,
-                iteration=self.iteration,
-                reason=warning.reason,
-                fact=warning.fact,
-                remedy=warning.remedy,
-            )
-        )
+        self._record(Noticed.of(warning, now, self.iteration))
 
     def _tell(self, rank: int, message: wire.ToRank) -> bool:
         if rank not in self._routes:

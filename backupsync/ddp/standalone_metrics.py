@@ -11,7 +11,7 @@ from prometheus_client import start_http_server
 from backupsync.analysis.metrics.common import CommonMetrics
 from backupsync.analysis.metrics.window_builder import WindowBuilder
 from backupsync.analysis.run_warnings import RunCounters
-from backupsync.ddp.server import RankServer
+from backupsync.ddp.server import STATE_AFTER, RankServer
 from backupsync.spec.stragglers import WindowSpec
 from backupsync.trace import Gradient, Iteration, Line, Membership, Waiting
 
@@ -19,7 +19,6 @@ PORT_VARIABLE: Final = "BACKUPSYNC_METRICS_PORT"
 _MAX_PORT: Final = 65535
 _UPDATE_SECONDS: Final = 1.0
 """The shortest interval between two updates of the metrics."""
-_STATES: Final = {"joined": "Live", "lost": "Lost", "released": "Fenced"}
 
 
 def parse_port(text: str, warn: Callable[[str], None]) -> int | None:
@@ -65,7 +64,7 @@ class MetricsEndpoint:
         elif isinstance(line, Waiting):
             self.metrics.waiting.publish(self._totals.waiting.copy())
         elif isinstance(line, Membership):
-            self._states[line.rank] = _STATES[line.event]
+            self._states[line.rank] = STATE_AFTER[line.event]
         if window := self._windows.on(line):
             self.metrics.windows.publish(window)
 

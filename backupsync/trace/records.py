@@ -1,6 +1,6 @@
 """The record types of a trace."""
 
-from typing import Any
+from typing import Any, Self
 
 from msgspec import UNSET, Struct, UnsetType
 
@@ -399,6 +399,13 @@ class Noticed(_Line, tag="noticed", frozen=True, kw_only=True):
     """The warning's message: what happened, with numbers."""
     remedy: str
     """What the user can do about the warning."""
+
+    @classmethod
+    def of(cls, warning: reasons.Remark, at: float, iteration: int) -> Self:
+        """Return the line that records `warning`."""
+        return cls(
+            at=at, iteration=iteration, reason=warning.reason, fact=warning.fact, remedy=warning.remedy
+        )
 
 
 class Unsaved(_Line, tag="unsaved", frozen=True, kw_only=True):

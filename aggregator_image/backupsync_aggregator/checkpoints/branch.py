@@ -71,8 +71,8 @@ def copy_source(spec: JobSpec, run: NewRun, directory: Checkpoints) -> list[Rema
     _require_longer(spec, progress)
 
     warnings = []
-    if choice := choice_warning(source, 0.0):
-        warnings.append(Remark(choice.reason, choice.fact, choice.remedy))
+    if choice := choice_warning(source):
+        warnings.append(choice)
     if beside is not None and beside.read(INITIAL, 1):
         _copy_starting_weights(beside, directory)
     elif before is not None and before.has_starting_weights:

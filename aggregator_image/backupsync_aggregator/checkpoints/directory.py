@@ -141,7 +141,7 @@ class Claims:
 
     def _create_claim(self, number: int, owner: str) -> None:
         if (highest := self.highest_claim()) >= number:
-            raise self._fenced(number, highest)
+            raise taken_over(self.path, number, highest)
         self._is_owner_written = False
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
@@ -149,11 +149,11 @@ class Claims:
             self._write_owner(number, owner)
             sync_folder(self._folder)
         except FileExistsError as error:
-            raise self._fenced(number, number) from error
+            raise taken_over(self.path, number, number) from error
         except OSError as error:
             raise CheckpointError(f"{self._folder}: cannot be written: {error.strerror}") from error
         if (highest := self.highest_claim()) > number:
-            raise self._fenced(number, highest)
+            raise taken_over(self.path, number, highest)
 
     def verify_claim(self) -> None:
         """Raise Fenced if another aggregator has taken over, and make a deleted claim again."""
@@ -163,7 +163,7 @@ class Claims:
                 self._claim_again()
             # Another run may have emptied the directory and reused the same numbers.
             elif highest > self.number or self._owner_of(highest) not in (self._owner, None):
-                raise self._fenced(self.number, highest)
+                raise taken_over(self.path, self.number, highest)
 
     def _claim_again(self) -> None:
         marker = self._read_marker()
@@ -209,11 +209,13 @@ class Claims:
                 continue  # its writer was faster
             shutil.rmtree(removed, ignore_errors=True)
 
-    def _fenced(self, number: int, highest: int) -> Fenced:
-        return Fenced(
-            f"{self.path}: aggregator attempt {highest} has taken over this directory, so attempt {number} "
-            "may not write checkpoints"
-        )
+
+def taken_over(location: Path | str, number: int, highest: int) -> Fenced:
+    """Build the error for an aggregator whose claim `number` is not the `highest`."""
+    return Fenced(
+        f"{location}: aggregator attempt {highest} has taken over this directory, so attempt {number} may "
+        "not write checkpoints"
+    )
 
 
 def taken_by_another_run(location: Path | str) -> Fenced:
@@ -291,7 +293,7 @@ class CheckpointDirectory(Claims):
             write_checkpoint(scratch, key, model_state, progress)
             sync_folder(scratch)
             self.verify_claim()
-            target = self.path / key.with_unused_name(taken for taken, _ in self._checkpoints()).name
+            target = self.path / key.with_unused_name(self.listing().current).name
             scratch.rename(target)
             self._intact = target
             sync_folder(self.path)
@@ -330,7 +332,7 @@ class CheckpointDirectory(Claims):
         """Roll back to `chosen`: abandon the later checkpoints, and restore abandoned ones up to it."""
         self.verify_claim()
         listing = self.listing()
-        self.delete(self._abandoned(key).name for key in listing.obsolete)
+        self.delete(ABANDONED + key.name for key in listing.obsolete)
         for key in listing.current:
             if key > chosen:
                 self._rename(key.name, ABANDONED + key.name)
@@ -350,7 +352,7 @@ class CheckpointDirectory(Claims):
         First come the damaged ones, then the older ones, then those kept for `keepEverySeconds`, and last the
         one to resume from.
         """
-        keys = {folder: key for key, folder in reversed(self._checkpoints())}
+        keys = {self.path / key.name: key for key in reversed(self.listing().current)}
         folders = list(keys)
         if not folders:
             return []
@@ -384,6 +386,10 @@ class CheckpointDirectory(Claims):
             return b""
         except OSError as error:
             raise CheckpointError(f"{self.path / name}: cannot be read: {error.strerror}") from error
+
+    def local_file(self, name: str) -> AbstractContextManager[Path]:
+        """Return a context with the path of a file, which an object store would have to download."""
+        return nullcontext(self.path / name)
 
     def save_files(self, write: Callable[[Path], list[str]]) -> list[Path]:
         """Publish atomically each file that `write` creates in a scratch folder, and delete stale ones."""
@@ -422,12 +428,6 @@ class CheckpointDirectory(Claims):
             "be a writable directory with space for one checkpoint more than spec.checkpoint.keep"
         )
 
-    def _checkpoints(self) -> list[tuple[CheckpointKey, Path]]:
-        return [(key, self.path / key.name) for key in self.listing().current]
-
-    def _abandoned(self, key: CheckpointKey) -> Path:
-        return self.path / f"{ABANDONED}{key.name}"
-
     def _rename(self, name: str, new_name: str) -> None:
         try:
             (self.path / name).replace(self.path / new_name)
@@ -438,9 +438,9 @@ class CheckpointDirectory(Claims):
     def _prune(self) -> None:
         listing = self.listing()
         kept = self._retention.kept(listing.current, self._times.of)
-        old = [self.path / key.name for key in listing.current if key not in kept]
-        for folder in (*map(self._abandoned, listing.obsolete), *old):
-            shutil.rmtree(folder, ignore_errors=True)
+        obsolete = [ABANDONED + key.name for key in listing.obsolete]
+        for name in (*obsolete, *(key.name for key in listing.current if key not in kept)):
+            shutil.rmtree(self.path / name, ignore_errors=True)
 
 
 def write_checkpoint(
@@ -523,11 +523,8 @@ def verify_checkpoint(folder: Path) -> dict[str, Any]:
     """Verify the checksums, and return the document. Raises DamagedCheckpoint, OSError or ValueError."""
     lines = (folder / SUMS).read_text(encoding="ascii").removesuffix("\n").split("\n")
     sums = {name: digest for digest, _, name in (line.partition("  ") for line in lines)}
-    if (
-        DOCUMENT not in sums
-        or not sums.keys() & {STATE, AGGREGATOR_STATE}
-        or not all(map(is_checkpoint_file, sums))
-    ):
+    has_state = bool(sums.keys() & {STATE, AGGREGATOR_STATE})
+    if DOCUMENT not in sums or not has_state or not all(map(is_checkpoint_file, sums)):
         raise DamagedCheckpoint(f"{SUMS}: is truncated")
     for name, digest in sums.items():
         if file_digest(folder / name) != digest:

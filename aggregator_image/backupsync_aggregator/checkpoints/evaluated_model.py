@@ -4,16 +4,14 @@ With backup workers, training continues during an evaluation, so a checkpoint ha
 """
 
 import logging
-import re
-import tempfile
 from pathlib import Path
-from typing import Final
 
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from backupsync.checkpoints.layout import EVALUATING
+from backupsync.checkpoints.layout import EVALUATING, ITERATION_KEY
+from backupsync.checkpoints.model_metadata import iteration_in
 from backupsync.errors import CheckpointError
 from backupsync.protocol.wire.schema import Schema, is_program_state
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory
@@ -21,15 +19,12 @@ from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, HeldModel
 from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.tensor_files import write_tensors
 
-_KEY: Final = "backupsync.iteration"
-"""The metadata key of the evaluated iteration. It is stored in files, so it must not change."""
-
 _log = logging.getLogger(__name__)
 
 
 def write_evaluated_model(held: HeldModel, folder: Path) -> list[str]:
     """Write the parameters that are being evaluated into `folder`, and return the file's name."""
-    write_tensors(folder / EVALUATING, held.evaluated(), {"format": "pt", _KEY: str(held.iteration)})
+    write_tensors(folder / EVALUATING, held.evaluated(), {"format": "pt", ITERATION_KEY: str(held.iteration)})
     return [EVALUATING]
 
 
@@ -41,7 +36,7 @@ class EvaluatedModelFile:
 
     def holds(self, iteration: int) -> bool:
         """Whether the parameters of this iteration are saved in the file for unfinished evaluations."""
-        return re.search(rf'"{_KEY}": ?"{iteration}"'.encode(), self._head()) is not None
+        return iteration_in(self._head()) == iteration
 
     def delete(self) -> bool:
         """Delete the file, and return whether there was one."""
@@ -58,7 +53,8 @@ class EvaluatedModelFile:
         if not self.holds(iteration):
             return None
         try:
-            tensors = self._map()
+            with self._directory.local_file(EVALUATING) as file:
+                tensors = load_file(file)
         except (CheckpointError, OSError, SafetensorError) as error:
             _log.warning("%s cannot be read: %s", EVALUATING, error)
             return None
@@ -66,13 +62,6 @@ class EvaluatedModelFile:
         # Program state may have been added to the schema since.
         entries = (entry for entry in schema.entries if not is_program_state(entry.name))
         return tensors if all(shapes.get(entry.name) == entry.shape for entry in entries) else None
-
-    def _map(self) -> dict[str, torch.Tensor]:
-        if isinstance(self._directory, CheckpointDirectory):
-            return load_file(self._directory.path / EVALUATING)
-        with tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
-            self._directory.store.download(EVALUATING, Path(folder, EVALUATING))
-            return load_file(Path(folder, EVALUATING))
 
     def _head(self) -> bytes:
         try:

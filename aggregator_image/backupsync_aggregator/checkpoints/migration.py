@@ -125,10 +125,8 @@ def migrate_progress(
     stream = stored.get("stream", {})
     if stream.get("shards") and stream.get("total") is None:
         data_shards, is_estimated = _data_shards(stored, spec)
-        progress["stream"] = {
-            "shards": msgspec.to_builtins(data_shards, str_keys=True),
-            "total": len(data_shards),
-        }
+        saved = msgspec.to_builtins(data_shards, str_keys=True)
+        progress["stream"] = {"shards": saved, "total": len(data_shards)}
         if is_estimated:
             warnings.append(ESTIMATED_POSITIONS)
     # A dataset with a length has the same examples under all versions of data loading.
@@ -239,9 +237,7 @@ def _data_shards(progress: Mapping[str, Any], spec: JobSpec) -> tuple[dict[int, 
     total = totals.pop() if len(totals) == 1 else spec.aggregation.total
     known = {index: data_shard for index, data_shard in stored.items() if index < total}
     missing = total - len(known)
-    unaccounted = max(
-        0, finished_batches(progress) - sum(data_shard.position for data_shard in known.values())
-    )
+    unaccounted = max(0, finished_batches(progress) - sum(entry.position for entry in known.values()))
     # The mini-batches that the checkpoint does not account for are divided evenly among the missing ones.
     estimate = _DataShardWithState(unaccounted // max(1, missing), None)
     data_shards = {}

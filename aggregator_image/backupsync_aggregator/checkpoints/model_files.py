@@ -101,7 +101,7 @@ class BestModelTracker:
 
     def __init__(self, spec: BestSpec | None = None, head: bytes = b"", *, holds: bool = True) -> None:
         """`head` is the start of the best model's file; `holds` says if evaluated parameters are needed."""
-        self.written = _parse_score(head)
+        self.written = score_in(head)
         self.unwritten: BestModel | None = None
         self._spec = spec
         self._holds = holds
@@ -186,7 +186,8 @@ class BestModelTracker:
         return Noticed(at=at, iteration=iteration, reason=reasons.EVALUATION_LOST, fact=fact, remedy=remedy)
 
 
-def _parse_score(head: bytes) -> Best | None:
+def score_in(head: bytes) -> Best | None:
+    """Return the score that the first bytes of a best model's file record, if any."""
     text = head[8:].decode("ascii", "replace").removeprefix('{"__metadata__":')
     try:
         return msgspec.json.decode(json.JSONDecoder().raw_decode(text)[0][BEST_KEY], type=Best)

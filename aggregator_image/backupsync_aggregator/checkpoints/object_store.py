@@ -38,6 +38,7 @@ from backupsync_aggregator.checkpoints.directory import (
     LoadedCheckpoint,
     load_first_intact,
     taken_by_another_run,
+    taken_over,
     write_checkpoint,
 )
 from backupsync_aggregator.checkpoints.model_files import stale_files
@@ -146,6 +147,13 @@ class CheckpointStore:
         """Return the checkpoints in the store."""
         return CheckpointListing.of_files(self.store.names())
 
+    @contextmanager
+    def local_file(self, name: str) -> Iterator[Path]:
+        """Yield a temporary copy of a file. It can stay memory-mapped afterwards."""
+        with tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
+            self.store.download(name, Path(folder, name))
+            yield Path(folder, name)
+
     def make_newest(self, chosen: CheckpointKey) -> None:
         """Roll back to `chosen`: abandon the later checkpoints, and restore abandoned ones up to it."""
         listing = self.listing()
@@ -202,10 +210,7 @@ class CheckpointStore:
             self._claim_again()
             highest = self.highest_claim()
         if highest > self._number or self._owner_of(highest) != self._owner:
-            raise Fenced(
-                f"{self.path}: aggregator attempt {highest} has taken over this directory, so attempt "
-                f"{self._number} may not write checkpoints"
-            )
+            raise taken_over(self.path, self._number, highest)
 
     def _claim_again(self) -> None:
         marker = self.store.read(MARKER)

@@ -27,10 +27,10 @@ from backupsync.checkpoints.resume_iteration import ResumeRecord, already_used, 
 from backupsync.errors import BackupSyncError
 from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.protocol.wire.schema import Schema
+from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
-from backupsync.trace import Noticed
 from backupsync_aggregator.checkpoints.directory import LoadedCheckpoint, NoIntactCheckpoint
-from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
+from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, score_in
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 from backupsync_aggregator.checkpoints.tensor_files import write_pieces
 
@@ -81,12 +81,15 @@ class Rollback:
             if self._is_later(name, last_shared):
                 self._directory.abandon_model(name)
         best = self._score_of(BEST)
-        abandoned_best = best if best is not None and best.iteration > last_shared else None
-        if abandoned_best is not None:
-            self._abandon_best(abandoned_best)
+        if best is None or best.iteration <= last_shared:
+            best = None
+        elif best.beats(self._score_of(ABANDONED + BEST)):
+            self._directory.abandon_model(BEST)
+        else:  # an earlier rollback has set aside a better one
+            self._directory.delete((BEST,))
         self._directory.make_newest(chosen)
         _log.info("went back to %s, as spec.checkpoint.resumeIteration asks", chosen.name)
-        return abandoned_best
+        return best
 
     def write_record(self, chosen: CheckpointKey) -> None:
         """Write a file that marks this rollback as done, so that no later aggregator repeats it."""
@@ -107,25 +110,15 @@ class Rollback:
         self._directory.save_files(write)
         self._record = record
 
-    def already_used_warning(self, iteration: int, at: float) -> Noticed | None:
+    def already_used_warning(self) -> Remark | None:
         """Return a warning that `resumeIteration` is ignored, unless this job did the rollback itself."""
         with suppress(msgspec.MsgspecError):
             if msgspec.json.decode(self._record, type=ResumeRecord).job == self._job:
                 return None
-        fact, remedy = already_used(self.iteration, str(self._directory.path))
-        return Noticed(
-            at=at, iteration=iteration, reason=reasons.RESUME_ITERATION_USED, fact=fact, remedy=remedy
-        )
-
-    def _abandon_best(self, best: Best) -> None:
-        """Set aside the best model's file, or delete it if an earlier rollback set aside a better one."""
-        if best.beats(self._score_of(ABANDONED + BEST)):
-            self._directory.abandon_model(BEST)
-        else:
-            self._directory.delete((BEST,))
+        return Remark(reasons.RESUME_ITERATION_USED, *already_used(self.iteration, str(self._directory.path)))
 
     def _score_of(self, name: str) -> Best | None:
-        return BestModelTracker(head=self._directory.read(name, HEAD_BYTES)).written
+        return score_in(self._directory.read(name, HEAD_BYTES))
 
     def _is_later(self, name: str, iteration: int) -> bool:
         """Whether a model file exists and may be from after `iteration`, as one that records none may."""
@@ -134,13 +127,11 @@ class Rollback:
         return bool(head) and (saved is None or saved > iteration)
 
 
-def abandoned_best_warning(best: Best, iteration: int, at: float) -> Noticed:
+def abandoned_best_warning(best: Best, iteration: int) -> Remark:
     """Return the warning that a rollback to `iteration` has abandoned the best model."""
-    return Noticed(
-        at=at,
-        iteration=iteration,
-        reason=reasons.BEST_MODEL_ABANDONED,
-        fact=f"the job went back to iteration {iteration}, so its best model ({best}) is abandoned, and "
-        f"{BEST} will hold the best of the evaluations from now on",
-        remedy=f"if you need the best of the abandoned models, copy {ABANDONED}{BEST} from the checkpoints",
+    return Remark(
+        reasons.BEST_MODEL_ABANDONED,
+        f"the job went back to iteration {iteration}, so its best model ({best}) is abandoned, and {BEST} "
+        "will hold the best of the evaluations from now on",
+        f"if you need the best of the abandoned models, copy {ABANDONED}{BEST} from the checkpoints",
     )

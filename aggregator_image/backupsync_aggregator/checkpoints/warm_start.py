@@ -38,15 +38,14 @@ from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.errors import CheckpointError
 from backupsync.protocol.wire.messages import WeightsHeader
 from backupsync.protocol.wire.schema import Schema, is_program_state
+from backupsync.reasons import Remark
 from backupsync.runtime.file_status import exists, is_file, names_in
 from backupsync.spec import JobSpec
 from backupsync.spec.storage import WarmStartSpec
 from backupsync.spec.store_urls import is_store_url
-from backupsync.trace import Noticed
 from backupsync_aggregator.checkpoints.directory import DamagedCheckpoint, read_checkpoint
 from backupsync_aggregator.checkpoints.file_sizes import weights_file_bytes
 from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES
-from backupsync_aggregator.checkpoints.object_store import CheckpointStore
 from backupsync_aggregator.checkpoints.saver import Checkpoints
 from backupsync_aggregator.checkpoints.tensor_files import (
     INDEX,
@@ -75,7 +74,6 @@ class WarmStartSource:
 
     path: Path | str
     tensors: Mapping[str, torch.Tensor]
-    """The model's parameters and buffers, by their names in its `state_dict`."""
     optimizer: str = ""
     """The name of the source's optimizer; empty if only weights are loaded."""
     state: Mapping[str, Mapping[str, torch.Tensor]] | None = None
@@ -420,33 +418,22 @@ class StartingWeights:
         if directory is None or not directory.head(INITIAL, 1):
             return
         try:
-            if isinstance(directory, CheckpointStore):
-                with tempfile.TemporaryDirectory(prefix="backupsync-") as folder:
-                    directory.store.download(INITIAL, Path(folder, INITIAL))
-                    self._map(Path(folder, INITIAL))
-            else:
-                self._map(directory.path / INITIAL)
+            with directory.local_file(INITIAL) as file:
+                with safe_open(file, "pt") as opened:
+                    metadata = json.loads(opened.metadata()["backupsync"])
+                self._tensors = load_file(file)
+                self._metadata = metadata
         except (OSError, SafetensorError, KeyError, TypeError, ValueError) as error:
             _log.warning("%s in %s cannot be read: %s", INITIAL, directory.path, error)
 
-    def _map(self, file: Path) -> None:
-        with safe_open(file, "pt") as opened:
-            metadata = json.loads(opened.metadata()["backupsync"])
-        self._tensors = load_file(file)
-        self._metadata = metadata
 
-
-def choice_warning(source: WarmStartSource, at: float) -> Noticed | None:
+def choice_warning(source: WarmStartSource) -> Remark | None:
     """Return a warning if the file chosen for a warm start may surprise the user."""
     if not source.choice:
         return None
-    return Noticed(
-        at=at,
-        iteration=0,
-        reason=reasons.STARTING_WEIGHTS_CHOSEN,
-        fact=f"the job starts from {_printable(source.path)}: {source.choice}",
-        remedy=f"if these are not the right weights, name their file or directory in {source.field}",
-    )
+    fact = f"the job starts from {_printable(source.path)}: {source.choice}"
+    remedy = f"if these are not the right weights, name their file or directory in {source.field}"
+    return Remark(reasons.STARTING_WEIGHTS_CHOSEN, fact, remedy)
 
 
 def _printable(path: Path | str) -> str:

@@ -14,7 +14,7 @@ from backupsync import reasons
 from backupsync.ddp.grace_period import GracePeriodCheck
 from backupsync.ddp.server import RankServer
 from backupsync.protocol.control_api import AggregatorStatus, Desired
-from backupsync.protocol.launch_config import AggregatorLaunch, control_token, same_rank_remedy
+from backupsync.protocol.launch_config import AggregatorLaunch, same_rank_remedy
 from backupsync.protocol.wire.frames import Buffer, Rejected
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.process import require_open_files
@@ -22,11 +22,17 @@ from backupsync.runtime.signals import StopSignal, Waker
 from backupsync.runtime.termination_message import MAX_BYTES, encode_final_status, write_termination_message
 from backupsync.spec import JobSpec
 from backupsync.trace import Ended, Iteration, Line, Noticed, Resized, Resumed
-from backupsync_aggregator.control_server import ControlServer, Mailbox, served_project
+from backupsync_aggregator.control_server import Mailbox
 from backupsync_aggregator.ddp.earlier_trace import read_earlier_trace
 from backupsync_aggregator.ddp.status import DdpStatus
 from backupsync_aggregator.event_loop import LINGER_SECONDS, STOP_SECONDS
-from backupsync_aggregator.launch_settings import desired_of, header_of, trace_of, windows_of
+from backupsync_aggregator.launch_settings import (
+    control_server_of,
+    desired_of,
+    header_of,
+    trace_of,
+    windows_of,
+)
 from backupsync_aggregator.network.admission import RefusalHandler
 from backupsync_aggregator.network.transport import Link, PeerUnreachable, Sender
 from backupsync_aggregator.round.effects import Finish
@@ -80,14 +86,7 @@ class DdpService:
         sender = Sender(self._link, launch.epoch, wire.chunk_bytes)
         self._refuser = RefusalHandler(sender, metrics, self._status.refusals)
         self._mailbox = Mailbox(self._desired, self._wake.wake)
-        self._http = ControlServer(
-            launch.http_host,
-            launch.http_port,
-            control_token(key),
-            self._mailbox,
-            metrics.render,
-            served_project(launch),
-        )
+        self._http = control_server_of(launch, key, self._mailbox, metrics)
         opened.callback(self._http.close)
         self._server = RankServer(
             launch.uid,
@@ -165,7 +164,7 @@ class DdpService:
             self._record_size(desired)
         self._desired = desired
         if (settings := desired.settings) is not None:
-            self._recorder.resize_windows(settings.window_iterations, settings.window_seconds)
+            self._recorder.windows.resize(settings.window_iterations, settings.window_seconds)
             self._status.settings = settings
         if self._finish() is None:  # else the last reports of the present members are still needed
             attempts = {member.rank: member.attempt for member in desired.members}
@@ -199,24 +198,13 @@ class DdpService:
         if isinstance(line, Iteration) and self._grace_check is not None:
             grace_seconds = self._status.settings.suspend_grace_seconds
             if warning := self._grace_check.take(line.seconds, grace_seconds):
-                self._record(
-                    Noticed(
-                        at=line.at,
-                        iteration=line.iteration,
-                        reason=warning.reason,
-                        fact=warning.fact,
-                        remedy=warning.remedy,
-                    )
-                )
+                self._record(Noticed.of(warning, line.at, line.iteration))
 
     def _record_size(self, desired: Desired) -> None:
+        now = self._clock.now()
+        iteration = self._server.iteration
         self._record(
-            Resized(
-                at=self._clock.now(),
-                iteration=self._server.iteration,
-                required=desired.workers,
-                backups=desired.backup_workers,
-            )
+            Resized(at=now, iteration=iteration, required=desired.workers, backups=desired.backup_workers)
         )
 
     def _publish(self, finish: Finish | None = None) -> AggregatorStatus:

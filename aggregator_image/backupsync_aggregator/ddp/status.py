@@ -3,15 +3,13 @@
 import logging
 import math
 from collections import Counter
-from typing import Final, Literal
 
 from msgspec import structs
 
-from backupsync.analysis.run_warnings import RankOutcomes, RunContext, warnings_for
-from backupsync.ddp.server import RankServer
+from backupsync.analysis.run_warnings import RankOutcomes, RunContext
+from backupsync.ddp.server import STATE_AFTER, RankServer
 from backupsync.protocol.control_api import AggregatorStatus, Desired, LiveSettings, MemberStatus
 from backupsync.protocol.launch_config import AggregatorLaunch
-from backupsync.reasons import Remark
 from backupsync.spec import JobSpec
 from backupsync.trace import Gradient, Line, Membership
 from backupsync_aggregator.network.admission import RefusalLog
@@ -19,9 +17,6 @@ from backupsync_aggregator.network.transport import Link
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder
-
-_State = Literal["Live", "Lost", "Fenced"]
-_STATES: Final[dict[str, _State]] = {"joined": "Live", "lost": "Lost", "released": "Fenced"}
 
 _log = logging.getLogger(__name__)
 
@@ -41,9 +36,6 @@ class DdpStatus:
         self._latest: dict[int, Membership] = {}
         self._devices: dict[int, str] = {}
         self._gradients: Counter[MemberId] = Counter()
-        self._logged: set[str] = set()
-        self._exported_received_bytes = 0
-        self._exported_sent_bytes = 0
         metrics.learning_rate.set(math.nan)  # only the script knows it
 
     def take(self, line: Line, server: RankServer) -> None:
@@ -65,6 +57,8 @@ class DdpStatus:
             (member.rank, member.attempt) in joined for member in desired.members
         )
         untrained = structs.replace(counters.untrained(), incomplete=self.lacks_iterations)
+        warnings = recorder.warnings(RunContext(ddp=True, over=over, skip_policy=self._skip_policy))
+        recorder.log_new(warnings)
         return AggregatorStatus(
             job=self._launch.job,
             uid=self._launch.uid,
@@ -91,7 +85,7 @@ class DdpStatus:
             supervisors=server.supervisors.statuses(),
             refusals=self.refusals.all(),
             version_conflict=server.version_conflict,
-            remarks=self._warnings(over=over),
+            remarks=warnings,
         )
 
     def export(self, status: AggregatorStatus, server: RankServer, link: Link) -> None:
@@ -100,10 +94,8 @@ class DdpStatus:
         self._recorder.keep_only({MemberId(member.rank, member.attempt) for member in status.members})
         metrics.set_status(status)
         metrics.set_ddp(self._recorder.counters, status.backups, server.placement())
-        metrics.received_bytes.inc(link.received_bytes - self._exported_received_bytes)
-        metrics.sent_bytes.inc(link.sent_bytes - self._exported_sent_bytes)
-        self._exported_received_bytes = link.received_bytes
-        self._exported_sent_bytes = link.sent_bytes
+        metrics.raise_to(metrics.received_bytes, link.received_bytes)
+        metrics.raise_to(metrics.sent_bytes, link.sent_bytes)
 
     def _member(self, line: Membership, server: RankServer) -> MemberStatus:
         member = MemberId(line.rank, line.attempt)
@@ -112,7 +104,7 @@ class DdpStatus:
             rank=line.rank,
             attempt=line.attempt,
             start=0,
-            state=_STATES[line.event],
+            state=STATE_AFTER[line.event],
             phase="",
             device=self._devices.get(line.rank, ""),
             accepted=totals.accepted,
@@ -124,12 +116,3 @@ class DdpStatus:
             silent_seconds=server.silent.get(line.rank),
             finished=server.has_finished(line.rank),
         )
-
-    def _warnings(self, *, over: bool) -> tuple[Remark, ...]:
-        context = RunContext(ddp=True, over=over, skip_policy=self._skip_policy)
-        warnings = warnings_for(self._recorder.counters, context) + self._recorder.warnings
-        for warning in warnings:
-            if warning.reason not in self._logged:
-                self._logged.add(warning.reason)
-                _log.warning("%s", warning.message)
-        return warnings

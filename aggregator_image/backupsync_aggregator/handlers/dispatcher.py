@@ -29,7 +29,7 @@ class EventSink(Protocol):
     """A callback that passes events to the aggregator's training state machine."""
 
     def __call__(self, *new_events: events.Event) -> None:
-        """Pass the events to the aggregator's training state machine, in order."""
+        """Pass the events on, in order."""
 
 
 class Dispatcher:
@@ -66,12 +66,6 @@ class Dispatcher:
             wire.DescribeOptimizer: lambda peer, message, _: handshake.on_optimizer(peer, message),
             wire.Ready: self._on_ready,
             wire.ParameterOrder: self._on_order,
-            wire.Progress: self._on_progress,
-            wire.CatchingUp: self._on_catching_up,
-            wire.StreamStart: self._on_stream_start,
-            wire.StreamState: self._on_stream_state,
-            wire.DataShardBatchRead: self._on_data_shard_batch_read,
-            wire.DataShardRestored: self._on_data_shard_restored,
             wire.DataFingerprint: lambda peer, message, _: scripts.compare_data(peer.hello.rank, message),
             wire.OwnBatches: lambda peer, message, _: scripts.own_batches(peer.hello.rank, message),
             wire.OwnExamples: lambda peer, message, _: scripts.own_examples(peer.hello.rank, message),
@@ -84,7 +78,6 @@ class Dispatcher:
             wire.Exhausted: self._on_exhausted,
             wire.Evaluated: self._on_evaluated,
             wire.Finished: self._on_finished,
-            wire.Noticed: self._on_noticed,
             wire.Heartbeat: self._on_heartbeat,
             wire.Goodbye: self._on_goodbye,
             wire.ShardUnreachable: self._on_shard_unreachable,
@@ -122,7 +115,7 @@ class Dispatcher:
         elif peer is not None and self._hold_if_early(peer, message):
             peer.held.append(frames)
         elif peer is not None:
-            self._from_member[type(message)](peer, message, payload)
+            self._from_member.get(type(message), self._pass_on)(peer, message, payload)
         else:
             self._on_former_member(route, message)
 
@@ -190,32 +183,28 @@ class Dispatcher:
     def _on_order(self, peer: Peer, message: wire.ParameterOrder, _: Buffer | None) -> None:
         peer.order = message
 
-    def _on_progress(self, peer: Peer, message: wire.Progress, _: Buffer | None) -> None:
-        self._feed(
-            events.Progress(peer.member, message.iteration, message.ticket, message.size, message.remaining)
-        )
-
-    def _on_catching_up(self, peer: Peer, message: wire.CatchingUp, _: Buffer | None) -> None:
-        self._feed(events.CatchingUp(peer.member, message.position, message.target))
-
-    def _on_stream_start(self, peer: Peer, message: wire.StreamStart, _: Buffer | None) -> None:
-        self._feed(
-            events.StreamStarted(peer.member, message.digests, message.shard, message.extent, message.seeds)
-        )
-
-    def _on_stream_state(self, peer: Peer, message: wire.StreamState, _: Buffer | None) -> None:
-        data_shard = message.shard or None
-        self._feed(
-            events.StreamStateTaken(peer.member, message.first, message.data, message.is_shard, data_shard)
-        )
-
-    def _on_data_shard_restored(self, peer: Peer, message: wire.DataShardRestored, _: Buffer | None) -> None:
-        self._feed(events.DataShardRestored(peer.member, message.shard, message.is_exact))
-
-    def _on_data_shard_batch_read(
-        self, peer: Peer, message: wire.DataShardBatchRead, _: Buffer | None
-    ) -> None:
-        self._feed(events.DataShardBatchRead(peer.member, message.ticket, message.position))
+    def _pass_on(self, peer: Peer, message: wire.FromWorker, _: Buffer | None) -> None:
+        """Translate a message that concerns only the round."""
+        member = peer.member
+        match message:
+            case wire.Progress(iteration=iteration, ticket=ticket):
+                self._feed(events.Progress(member, iteration, ticket, message.size, message.remaining))
+            case wire.CatchingUp():
+                self._feed(events.CatchingUp(member, message.position, message.target))
+            case wire.StreamStart(digests=digests, shard=data_shard):
+                self._feed(events.StreamStarted(member, digests, data_shard, message.extent, message.seeds))
+            case wire.StreamState(first=first, data=data):
+                self._feed(
+                    events.StreamStateTaken(member, first, data, message.is_shard, message.shard or None)
+                )
+            case wire.DataShardRestored():
+                self._feed(events.DataShardRestored(member, message.shard, message.is_exact))
+            case wire.DataShardBatchRead():
+                self._feed(events.DataShardBatchRead(member, message.ticket, message.position))
+            case wire.Noticed(reason=reasons.WRONG_DATA):
+                self._feed(events.WrongData(message.fact, message.remedy))
+            case wire.Noticed(fact=fact, remedy=remedy):
+                self._feed(events.ProgramWarning(member, reasons.Reason(message.reason), fact, remedy))
 
     def _on_chunk(self, peer: Peer, message: wire.Chunk | wire.Buffers, payload: Buffer | None) -> None:
         self._gradients(peer).put(peer.member, message, payload)
@@ -262,14 +251,13 @@ class Dispatcher:
         peer.answered(returns=False)
         self._gradients(peer).abandon(peer.member, message.iteration, message.ticket)
         self._answered(peer, message)
-        why = message.unreadable or ""
         self._feed(
             events.BatchAbandoned(
                 peer.member,
                 message.iteration,
                 message.ticket,
                 message.timing,
-                why,
+                message.unreadable or "",
                 message.repeat,
                 message.position,
             )
@@ -302,13 +290,6 @@ class Dispatcher:
     def _on_finished(self, peer: Peer, message: wire.Finished, _: Buffer | None) -> None:
         if peer.in_round:  # otherwise the worker repeats the message
             self._feed(events.ProgramFinished(peer.member, message.why))
-
-    def _on_noticed(self, peer: Peer, message: wire.Noticed, _: Buffer | None) -> None:
-        reason = reasons.Reason(message.reason)
-        if reason == reasons.WRONG_DATA:
-            self._feed(events.WrongData(message.fact, message.remedy))
-        else:
-            self._feed(events.ProgramWarning(peer.member, reason, message.fact, message.remedy))
 
     def _on_heartbeat(self, peer: Peer, message: wire.Heartbeat, _: Buffer | None) -> None:
         peer.phase = message.phase

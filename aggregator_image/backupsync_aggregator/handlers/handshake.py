@@ -51,10 +51,8 @@ class ReceivedState:
 class HandshakeCallbacks(NamedTuple):
     """The callbacks through which the handshake reaches the rest of the aggregator."""
 
-    begin: Callable[[ReceivedState], None]
-    """Called when a worker has sent all of the model's initial weights."""
+    on_initial_state: Callable[[ReceivedState], None]
     feed: Callable[[events.Event], None]
-    """Passes an event to the aggregator's training state machine."""
     apply_desired: Callable[[], None]
     """Applies any new desired state, so that the list of workers that may join is up to date."""
     weights: Callable[[bytes], tuple[wire.WeightsHeader, list[memoryview]]]
@@ -196,7 +194,9 @@ class Handshake:
         state = self._initial_state_from(peer)
         self._forget_provider()
         try:
-            self._callbacks.begin(ReceivedState(state, state.close(message), message.batches_per_epoch))
+            self._callbacks.on_initial_state(
+                ReceivedState(state, state.close(message), message.batches_per_epoch)
+            )
         except Rejected:
             self._provider = peer  # losing the provider makes `gone` ask another worker
             self._sender.lose(peer, "the initial model weights that it sent cannot be used")
@@ -237,15 +237,11 @@ class Handshake:
                 peer.hello.rank,
             )
             self._peers.forget(successor)
-            self._refuser.refuse(
-                successor.route,
-                successor,
-                Rejected(
-                    wire.RefusalCode.NOT_JOINED,
-                    "the aggregator needs the model's initial weights from this worker, which must "
-                    "reconnect to send them",
-                ),
+            detail = (
+                "the aggregator needs the model's initial weights from this worker, which must reconnect to "
+                "send them"
             )
+            self._refuser.refuse(successor.route, successor, Rejected(wire.RefusalCode.NOT_JOINED, detail))
 
     def _is_desired(self, hello: wire.Hello) -> bool:
         return MemberId(hello.rank, hello.attempt) in self.desired
@@ -265,7 +261,8 @@ class Handshake:
         peer.schema = schema
         peer.memory = self._memory_for(schema)
         peer.device = proof.device
-        sends_initial = self._needs_initial()
+        lacks_weights = self._executor.store is None and self._executor.finished is None
+        sends_initial = lacks_weights and self._provider is None
         if sends_initial:
             self._ask(peer, schema)
         self._peers.admit(peer)
@@ -291,10 +288,6 @@ class Handshake:
     def _check_same(self, schema: Schema, rank: int) -> None:
         if (store := self._executor.store) is not None and not store.parameters.knows(schema):
             admission.check_same_model(store.parameters.schema, schema, rank)
-
-    def _needs_initial(self) -> bool:
-        unfilled = self._executor.store is None and self._executor.finished is None
-        return unfilled and self._provider is None
 
     def _ask(self, peer: Peer, schema: Schema) -> None:
         """Choose this worker to send the initial weights. Raises Rejected if they do not fit in memory."""

@@ -92,26 +92,22 @@ class ScriptReports:
     def own_batches(self, rank: int, message: wire.OwnBatches) -> None:
         """Compare the first mini-batches of a script's own loader with those of the other processes."""
         self._has_own_loader = True
-        if remark := self._same_batches.add(rank, message):
-            self.record(remark)
+        self.record(self._same_batches.add(rank, message))
 
     def own_examples(self, rank: int, message: wire.OwnExamples) -> None:
         """Compare the examples that a script's own loader has drawn with those of the other processes."""
-        if remark := self._shared_examples.add(rank, message):
-            self.record(remark)
+        self.record(self._shared_examples.add(rank, message))
 
     def compare_data(self, rank: int, message: wire.DataFingerprint) -> None:
         """Record a hash of a worker's data, and warn if the workers' datasets differ or data repeats."""
-        if remark := self._data.add(f"worker {rank}", message):
-            self.record(remark)
+        self.record(self._data.add(f"worker {rank}", message))
 
     def committed(self, rank: int, commit: wire.Commit) -> None:
         """Check what a gradient's loss and norm show about the data that workers train on."""
         self._compare_gradients(rank, commit)
         if self._has_own_loader and self._promises_requeues and commit.own_data and commit.finite:
             is_late = commit.iteration < self._round.iteration
-            if remark := self._late_losses.add(commit.iteration, commit.loss, is_late=is_late):
-                self.record(remark)
+            self.record(self._late_losses.add(commit.iteration, commit.loss, is_late=is_late))
 
     def _compare_gradients(self, rank: int, commit: wire.Commit) -> None:
         """Warn if workers keep sending equal losses and norms, as they do with the same mini-batches."""
@@ -127,8 +123,10 @@ class ScriptReports:
             if len(self._equal) == _EQUAL_ITERATIONS:
                 self.record(Remark(reasons.SAME_MINI_BATCHES, _SAME_GRADIENTS, _SAME_GRADIENTS_REMEDY))
 
-    def record(self, remark: Remark) -> None:
-        """Write a warning to the trace, once per reason, or fail the job if the reason is WrongData."""
+    def record(self, remark: Remark | None) -> None:
+        """Write any warning to the trace, once per reason, or fail the job if the reason is WrongData."""
+        if remark is None:
+            return
         if remark.reason == reasons.WRONG_DATA:
             self._feed(WrongData(remark.fact, remark.remedy))
         else:

@@ -89,11 +89,8 @@ class ShardSupervisor:
         if self.lost_shard:
             return SHARD_LOST, self.lost_shard
         if missing := self.missing:
-            return (
-                reasons.WAITING_FOR_SHARDS,
-                f"{self.links.count - len(missing)} of {self.links.count} shards have connected to the "
-                "aggregator",
-            )
+            connected = f"{self.links.count - len(missing)} of {self.links.count} shards"
+            return reasons.WAITING_FOR_SHARDS, f"{connected} have connected to the aggregator"
         return None
 
     def statuses(self) -> tuple[ShardStatus, ...]:

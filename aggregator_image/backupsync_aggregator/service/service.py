@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import torch
 
 from backupsync import reasons
 from backupsync.analysis.best_and_mean_metrics import Best
@@ -22,8 +21,8 @@ from backupsync.checkpoints.model_metadata import RUN
 from backupsync.checkpoints.object_store import StoreError
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.inject import Profile
-from backupsync.protocol.control_api import CheckpointIntervals, LiveSettings
-from backupsync.protocol.launch_config import AggregatorLaunch, control_token
+from backupsync.protocol.control_api import LiveSettings
+from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync.protocol.wire.auth import derive_key
 from backupsync.protocol.wire.frames import Rejected
 from backupsync.protocol.wire.messages import RefusalCode
@@ -45,7 +44,7 @@ from backupsync_aggregator.backup_advisor import BackupAdvisor
 from backupsync_aggregator.checkpoints.directory import CheckpointDirectory, LoadedCheckpoint, NoSpace
 from backupsync_aggregator.checkpoints.file_sizes import file_sizes
 from backupsync_aggregator.checkpoints.migration import MAY_LACK_BUFFERS, finished_batches, with_buffers
-from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, BestModelTracker
+from backupsync_aggregator.checkpoints.model_files import HEAD_BYTES, score_in
 from backupsync_aggregator.checkpoints.rollback import abandoned_best_warning
 from backupsync_aggregator.checkpoints.saver import Checkpoints, SaveHooks, Saver
 from backupsync_aggregator.checkpoints.volume import Volume
@@ -54,7 +53,7 @@ from backupsync_aggregator.checkpoints.warm_start import (
     choice_warning,
     load_warm_start,
 )
-from backupsync_aggregator.control_server import ControlServer, Mailbox, served_project
+from backupsync_aggregator.control_server import Mailbox
 from backupsync_aggregator.event_loop import Components, EventLoop, desired_state_event
 from backupsync_aggregator.executor import Executor
 from backupsync_aggregator.handlers.handshake import (
@@ -68,6 +67,7 @@ from backupsync_aggregator.handlers.program_versions import ProgramVersions
 from backupsync_aggregator.handlers.program_warnings import ScriptReports
 from backupsync_aggregator.handlers.shard_supervisor import ShardSupervisor
 from backupsync_aggregator.launch_settings import (
+    control_server_of,
     desired_of,
     header_of,
     trace_of,
@@ -80,7 +80,6 @@ from backupsync_aggregator.network.shard_links import ShardLinks, link_wire
 from backupsync_aggregator.network.transport import Link, Sender
 from backupsync_aggregator.round import AnyRound, ReplayRound, Round, VirtualRound
 from backupsync_aggregator.round.data.job_order import JobOrder, choose_grouping
-from backupsync_aggregator.round.data.tickets import GivenUp
 from backupsync_aggregator.round.events import DataLength, Event, WrongData
 from backupsync_aggregator.round.features.evaluation.evaluation_state import SavedEvaluations
 from backupsync_aggregator.service.saved_state import (
@@ -93,9 +92,8 @@ from backupsync_aggregator.service.saved_state import (
     replayed_header,
     rollback_of,
     skipped_warning,
-    start_in_trace,
 )
-from backupsync_aggregator.status import JobIdentity, StatusPublisher, StatusSources
+from backupsync_aggregator.status import StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import Store, StoreFactory
 from backupsync_aggregator.store.in_process import InProcessStore
 from backupsync_aggregator.store.interface import ParameterStore
@@ -148,8 +146,12 @@ class Service:
             if isinstance(claim.directory, CheckpointDirectory):
                 field = launch.storage_field or None
                 self._saver.volume = Volume(claim.directory, spec, field, self._recorder.trace)
-            if earlier is not None:
-                self._restore_evaluation(earlier, earlier_model)
+            if earlier is not None and earlier_model is not None:
+                self._saver.best.restore(earlier_model, earlier)
+            elif earlier is not None and (
+                warning := self._saver.best.not_evaluated(earlier, self._clock.now())
+            ):
+                self._recorder.write(warning)
             if loaded is not None:
                 self._resume(loaded)
         except BaseException:
@@ -174,7 +176,8 @@ class Service:
         self._desired = desired_of(launch)
         self._shares_memory = spec.may_share_memory and launch.endpoint.startswith("ipc://")
         """Whether workers exchange tensors with the aggregator through shared memory."""
-        self._real_clock = Clock(progress.get("started") or start_in_trace(launch))
+        earlier = earlier_header(launch)
+        self._real_clock = Clock(progress.get("started") or (earlier.started if earlier else None))
         self._initial_digest: str = progress.get("initial_digest", "")
         self._batches_per_epoch: int | None = progress.get("batches_per_epoch")
         """The mini-batches per epoch with which this aggregator has started."""
@@ -186,7 +189,7 @@ class Service:
             is_expected=spec.has_program_optimizer, on_first=self._adopt_optimizer
         )
         self._schedule = SchedulePosition(spec, progress, launch.replay_file, self._current_batches)
-        grouping = choose_grouping(spec, progress, replayed_header(launch) or earlier_header(launch))
+        grouping = choose_grouping(spec, progress, replayed_header(launch) or earlier)
         self._order = JobOrder(progress, grouping)
         round_ = self._create_round(progress)
         self._round = round_
@@ -198,8 +201,9 @@ class Service:
         counters.forget_manifest_warnings()  # the status is served before the job has resumed
         self._advisor = BackupAdvisor(spec, lambda: self._executor.noise.guess)
         reader = self._advisor.on if spec.aggregation.chooses else None
+        is_async = spec.aggregation.mode is Mode.ASYNC
         # A replay dictates the order of arrival.
-        waits = None if launch.replay_file else GradientWaits(is_async=spec.aggregation.mode is Mode.ASYNC)
+        waits = None if launch.replay_file else GradientWaits(is_async=is_async)
         self._recorder = Recorder(
             trace_of(launch),
             self._metrics,
@@ -208,15 +212,12 @@ class Service:
             reader,
             self._current_batches,
             waits=waits,
-            slowdown=SlowdownMonitor(
-                CpuCounters().read, cpu_limit, is_async=spec.aggregation.mode is Mode.ASYNC
-            ),
+            slowdown=SlowdownMonitor(CpuCounters().read, cpu_limit, is_async=is_async),
         )
 
     def _check_resumable(self, directory: Checkpoints | None) -> None:
         """Refuse a change of a fixed setting, as `backupsync run --resume` does."""
-        head = b"" if directory is None else directory.head(BEST, HEAD_BYTES)
-        best = BestModelTracker(head=head).written
+        best = None if directory is None else score_in(directory.head(BEST, HEAD_BYTES))
         start_over = "start over without spec.checkpoint.resumeFrom"
         check_fixed_settings(self._launch.job, self._spec, self._settings, best, start_over)
 
@@ -242,9 +243,6 @@ class Service:
             has_default_policy=self._launch.parsed_job.is_default(features.REDISTRIBUTE.path),
         )
 
-    def _open_trace(self) -> None:
-        self._recorder.open(self._header())
-
     def run(self) -> int:
         """Serve until the job ends, and return the exit code. Raises Fenced or BackupSyncError."""
         self._loop.publish_status()
@@ -252,7 +250,7 @@ class Service:
             self._http.announce(Path(self._launch.http_file), self._launch.epoch)
         self._loop.run()
         if not self._recorder.opened:
-            self._open_trace()
+            self._recorder.open(self._header())
         if self._executor.hands_over:  # the kubelet reports an eviction only for a pod that has failed
             return int(Exit.RESTART)
         finished = self._executor.finished
@@ -303,21 +301,12 @@ class Service:
         shards = None if self._shards is None else self._shards.placement
         self._memory.placement = shards
         self._stores = StoreFactory(self._spec, self._saver, launch.threads, shards)
-        token = control_token(key)
-        self._http = ControlServer(
-            launch.http_host,
-            launch.http_port,
-            token,
-            self._mailbox,
-            self._metrics.render,
-            served_project(launch),
-        )
+        self._http = control_server_of(launch, key, self._mailbox, self._metrics)
         closing.callback(self._http.close)
         sender = Sender(link, launch.epoch, wire.chunk_bytes)
         refusals = RefusalLog()
         refuser = RefusalHandler(sender, self._metrics, refusals)
-        order = self._order
-        self._messenger = Messenger(peers, sender, wire, launch.epoch, lambda: order.kind, order.grouping)
+        self._messenger = Messenger(peers, sender, wire, launch.epoch, self._order)
         self._executor = Executor(peers, self._messenger, self._recorder, self._saver, self._clock)
         identity = HandshakeConfig(
             launch.uid, key, launch.epoch, wire, self._shares_memory, self._shards is not None
@@ -351,15 +340,7 @@ class Service:
             memory=self._memory,
             shards=self._shards,
         )
-        job = JobIdentity(
-            launch.job,
-            launch.uid,
-            launch.epoch,
-            launch.manifest,
-            launch.trace_limit,
-            launch.grace_periods or None,
-        )
-        publisher = StatusPublisher(job, sources, self._mailbox)
+        publisher = StatusPublisher(launch, sources, self._mailbox)
         publisher.settings = LiveSettings.of(self._spec)
         parts = Components(
             link=link,
@@ -380,7 +361,7 @@ class Service:
             scripts=scripts,
             order=self._order,
             shards=self._shards,
-            grace_periods=job.grace_periods,
+            grace_periods=launch.grace_periods or None,
         )
         return EventLoop(parts, self._round, self._desired)
 
@@ -413,15 +394,12 @@ class Service:
         self._loop.apply_desired()
 
     def _apply_settings(self, settings: LiveSettings) -> None:
-        self._recorder.resize_windows(settings.window_iterations, settings.window_seconds)
+        self._recorder.windows.resize(settings.window_iterations, settings.window_seconds)
         self._advisor.resize_window(settings.window_iterations)
         if self._shards is not None:
             self._shards.grace_seconds = settings.suspend_grace_seconds
-        if settings.checkpoint_intervals is not None:
-            self._apply_intervals(settings.checkpoint_intervals)
-
-    def _apply_intervals(self, intervals: CheckpointIntervals) -> None:
-        if self._saver.interval.change(intervals.iterations, intervals.seconds):
+        intervals = settings.checkpoint_intervals
+        if intervals is not None and self._saver.interval.change(intervals.iterations, intervals.seconds):
             self._metrics.checkpoint_interval.set(intervals.seconds or 0)
             self._saver.forget_slowness()
             self._recorder.counters.restart_advice()
@@ -451,14 +429,8 @@ class Service:
         for remark in remarks:
             if remark.reason == reasons.WRONG_DATA:
                 self._feed(WrongData(remark.fact, remark.remedy))
-                continue
-            at = self._clock.now()
-            iteration = self._round.iteration
-            self._recorder.write(
-                Noticed(
-                    at=at, iteration=iteration, reason=remark.reason, fact=remark.fact, remedy=remark.remedy
-                )
-            )
+            else:
+                self._recorder.write(Noticed.of(remark, self._clock.now(), self._round.iteration))
 
     def _begin(self, initial: ReceivedState) -> None:
         """Start training once the first worker has sent its model's initial parameters."""
@@ -485,11 +457,12 @@ class Service:
         store = self._stores.from_worker(initial.state, optimizer)
         self._initial_digest = initial.digest
         self._batches_per_epoch = initial.batches_per_epoch
-        notices: list[Noticed | None] = []
+        choice = None
+        notice = None
         has_optimizer_state = False
         if self._source is not None:
             self._initial_digest, notice = store.warm_start(self._source, self._clock.now())
-            notices = [choice_warning(self._source, self._clock.now()), notice]
+            choice = choice_warning(self._source)
             has_optimizer_state = bool(self._source.state) and notice is None
             self._source = None
         store.fill()
@@ -500,8 +473,10 @@ class Service:
             self._saver.growth_after_first = sizes.checkpoint / sizes.first_checkpoint
         self._write_first_files(store)
         self._weights.begin(store.parameters.schema)
-        self._open_trace()
-        for notice in filter(None, notices):
+        self._recorder.open(self._header())
+        if choice is not None:
+            self._recorder.write(Noticed.of(choice, self._clock.now(), 0))
+        if notice is not None:
             self._recorder.write(notice)
         _log.info("aggregator attempt %d starts at iteration 0", self._launch.epoch)
         return store
@@ -529,7 +504,6 @@ class Service:
             raise CannotWrite(str(error)) from error
 
     def _resume(self, loaded: LoadedCheckpoint) -> None:
-        """Resume from a checkpoint."""
         self._saver.resumed_from(loaded.iteration)
         self._weights.begin(loaded.model_state.schema)
         store = self._stores.from_checkpoint(loaded)
@@ -548,7 +522,7 @@ class Service:
             line = msgspec.structs.replace(line, examples=self._round.examples, finished=finished)
         self._recorder.open(None if self._recorder.exists else self._header(), line)
         if rollback_warning is not None:
-            self._recorder.write(rollback_warning)
+            self._warn([rollback_warning])
         self._saver.best.note_lost(msgspec.convert(loaded.progress.get("unwritten_best"), Best | None))
         owed = self._saver.best.owed
         if owed is not None and owed.iteration == loaded.iteration:
@@ -557,7 +531,7 @@ class Service:
             _log.warning("the best model (%s) is lost; the job fails unless a later one is as good", owed)
         self._warn(loaded.warnings)
         if loaded.skipped:
-            self._recorder.write(skipped_warning(loaded, line.at))
+            self._warn([skipped_warning(loaded)])
         _log.info("aggregator attempt %d resumes from iteration %d", self._launch.epoch, loaded.iteration)
         if MAY_LACK_BUFFERS in loaded.progress:
             self._incomplete = loaded
@@ -566,7 +540,7 @@ class Service:
         else:
             self._train(store)
 
-    def _roll_back(self, loaded: LoadedCheckpoint) -> Noticed | None:
+    def _roll_back(self, loaded: LoadedCheckpoint) -> Remark | None:
         """Do the rollback if it is due, and return any warning. Raises CannotWrite.
 
         This comes after all checks, so that a refused job changes nothing.
@@ -575,7 +549,7 @@ class Service:
         if rollback is None:
             return None
         if not rollback.is_due:
-            return rollback.already_used_warning(loaded.iteration, self._clock.now())
+            return rollback.already_used_warning()
         write_record = partial(rollback.write_record, loaded.key)
         try:
             abandoned_best = rollback.abandon_later_files(loaded.key)
@@ -591,13 +565,7 @@ class Service:
         if abandoned_best is None:
             return None
         self._saver.best.written = None
-        return abandoned_best_warning(abandoned_best, loaded.iteration, self._clock.now())
-
-    def _restore_evaluation(self, iteration: int, state_dict: dict[str, torch.Tensor] | None) -> None:
-        if state_dict is not None:
-            self._saver.best.restore(state_dict, iteration)
-        elif warning := self._saver.best.not_evaluated(iteration, self._clock.now()):
-            self._recorder.write(warning)
+        return abandoned_best_warning(abandoned_best, loaded.iteration)
 
     def _train(self, store: Store) -> None:
         self._memory.on_schema(store.parameters.schema, store.parameters.program_optimizer)
@@ -631,7 +599,7 @@ class Service:
 
     def _progress(self) -> dict[str, Any]:
         """Return the part of a checkpoint that is not tensors."""
-        given_up = self._round.given_up if isinstance(self._round, Round) else GivenUp()
+        given_up = self._round.given_up
         counters = self._recorder.counters
         counters = msgspec.structs.replace(  # a resumed job tries these again
             counters,
@@ -639,19 +607,9 @@ class Service:
             skipped_batches=counters.skipped_batches - len(given_up.declined),
         )
         return {
-            "iteration": self._round.iteration,
-            "examples": self._round.examples,
-            "next_ticket": self._round.next_ticket,
-            "next_offset": self._round.next_offset,
+            **self._saved_round(),
             "divided_batch_size": self._spec.training.min_batch_size and self._spec.training.batch_size,
-            "returned": sorted(
-                {*self._round.returned, *given_up.skipped, *given_up.not_finite, *given_up.declined}
-            ),
-            "lost_examples": self._round.lost.final if isinstance(self._round, Round) else 0,
-            "chosen": list(self._round.chosen) if isinstance(self._round, Round) else [],
             "unwritten_best": msgspec.to_builtins(self._saver.best.owed),
-            "plateau": msgspec.to_builtins(self._round.plateau) if isinstance(self._round, Round) else {},
-            "epoch": self._launch.epoch,
             RUN: self._launch.uid,
             "settings": msgspec.to_builtins(self._settings),
             "started": self._real_clock.started,
@@ -660,8 +618,6 @@ class Service:
             "batches_per_epoch": self._current_batches(),
             **self._order.saved(),
             DATA_LOADING: DATA_LOADING_VERSION,
-            **self._saved_batching(),
-            **self._saved_evaluations(),
             "initial_digest": self._initial_digest,
             **self._program.saved(),
             "schedule": self._schedule.state(),
@@ -670,29 +626,17 @@ class Service:
 
     def _current_batches(self) -> int | None:
         """Return the mini-batches per epoch, if known. A resume may have changed them."""
-        if not isinstance(self._round, Round):
-            return self._batches_per_epoch
-        if self._round.batching.streamed:
-            return None
-        return self._round.batches_per_epoch or self._batches_per_epoch
+        return None if self._round.is_streamed else self._round.batches_per_epoch or self._batches_per_epoch
 
-    def _saved_batching(self) -> dict[str, Any]:
-        """Return the checkpoint's entries that say which examples its tickets stand for."""
-        if not isinstance(self._round, Round):
-            return {}
+    def _saved_round(self) -> dict[str, Any]:
+        round_ = self._round
+        if isinstance(round_, Round):
+            return dict(msgspec.to_builtins(round_.saved(), str_keys=True))
         return {
-            "batching": msgspec.to_builtins(self._round.batching),
-            "remainder": msgspec.to_builtins(self._round.remainder),
-            "stream": msgspec.to_builtins(self._round.stream, str_keys=True),
-        }
-
-    def _saved_evaluations(self) -> dict[str, Any]:
-        """Return the checkpoint's entries with which a resumed job finishes its evaluations."""
-        if not isinstance(self._round, Round):
-            return {}
-        return {
-            "evaluations": msgspec.to_builtins(self._round.evaluations),
-            "early_end": msgspec.to_builtins(self._round.early_end),
+            "iteration": round_.iteration,
+            "examples": round_.examples,
+            "next_ticket": 0,
+            "epoch": self._launch.epoch,
         }
 
     def _header(self) -> Header:

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import UNSET
 
 from backupsync.analysis.gradient_noise import NoiseSample
-from backupsync.analysis.metrics.window_stats import is_duration
+from backupsync.analysis.metrics.window_stats import duration_or_zero
 from backupsync.protocol.wire.messages import Timing
 from backupsync.trace import Gradient, Iteration
 from backupsync_aggregator.round.events import MemberId
@@ -66,8 +66,8 @@ class BusyClock:
         sent_ticket, sent_at = self._sent.get(member, (-1, 0.0))
         if sent_ticket != ticket:
             return
-        spent_seconds = timing.compute + timing.data + timing.push
-        arrived_at = min(max(since, sent_at + (spent_seconds if is_duration(spent_seconds) else 0.0)), now)
+        spent_seconds = duration_or_zero(timing.compute + timing.data + timing.push)
+        arrived_at = min(max(since, sent_at + spent_seconds), now)
         self._busy[member] = (ticket, arrived_at - sent_at)
 
     def completed(self, line: Gradient) -> Gradient:

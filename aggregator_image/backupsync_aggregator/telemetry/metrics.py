@@ -5,11 +5,10 @@ import math
 from collections.abc import Iterator
 from typing import Final
 
-from prometheus_client import Gauge
+from prometheus_client import Counter, Gauge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
 from backupsync.analysis.metrics.common import CommonMetrics
-from backupsync.analysis.metrics.families import OptionalMetrics
 from backupsync.protocol.control_api import AggregatorStatus, AggregatorTiming
 from backupsync.runtime.cpu_usage import CpuCounters
 from backupsync_aggregator.telemetry.optional_metrics import mirror_families, shard_families
@@ -49,14 +48,8 @@ class Metrics(CommonMetrics):
 
     def __init__(self) -> None:
         super().__init__()
-        self._add_optimizer_metrics()
-        self._add_program_metrics()
-        self._add_optional_metrics()
-        self._add_cpu_metrics()
-        self._add_network_metrics()
-        self._add_checkpoint_metrics()
-
-    def _add_optimizer_metrics(self) -> None:
+        self._totals: dict[Counter, int] = {}
+        # The optimizer
         self.learning_rate = self._gauge("backupsync_learning_rate", "Current learning rate.")
         self.noise_scale = self._gauge(
             "backupsync_gradient_noise_scale",
@@ -72,7 +65,7 @@ class Metrics(CommonMetrics):
             buckets=_STALENESS_BUCKETS,
         )
 
-    def _add_program_metrics(self) -> None:
+        # The program
         self.gradient_norm = self._gauge(
             "backupsync_gradient_norm", "Mean gradient norm of the latest update, before clipping."
         )
@@ -94,21 +87,14 @@ class Metrics(CommonMetrics):
         self._named: dict[Gauge, set[str]] = {}
         """The names that each gauge exports, so that the series of names that are gone can be removed."""
 
-    def _add_optional_metrics(self) -> None:
-        self.shards = OptionalMetrics(shard_families, 0, (), ShardTimings())
-        self.registry.register(self.shards)
-        self.mirrors = OptionalMetrics(mirror_families, ())
-        self.registry.register(self.mirrors)
-        self.slowdown = OptionalMetrics(_slowdown_families, None)
-        self.registry.register(self.slowdown)
-
-    def _add_cpu_metrics(self) -> None:
+        # The servers' processes
+        self.shards = self._optional(shard_families, 0, (), ShardTimings())
+        self.mirrors = self._optional(mirror_families, ())
+        self.slowdown = self._optional(_slowdown_families, None)
         cpu_counters = CpuCounters()
-        cpu = OptionalMetrics(_cpu_families, cpu_counters)
-        cpu.publish(cpu_counters)
-        self.registry.register(cpu)
+        self._optional(_cpu_families, cpu_counters).publish(cpu_counters)
 
-    def _add_network_metrics(self) -> None:
+        # The network
         self.received_bytes = self._counter(
             "backupsync_received_bytes", "Bytes received from workers, excluding those that go to shards."
         )
@@ -122,7 +108,7 @@ class Metrics(CommonMetrics):
             "backupsync_discarded_chunks", "Gradient chunks discarded as unexpected or outdated."
         )
 
-    def _add_checkpoint_metrics(self) -> None:
+        # Checkpoints
         self.checkpoint_seconds = self._histogram(
             "backupsync_checkpoint_duration_seconds", "Time taken to write a checkpoint."
         )
@@ -137,13 +123,17 @@ class Metrics(CommonMetrics):
             "backupsync_checkpoint_failures", "Checkpoints that could not be written."
         )
 
+    def raise_to(self, counter: Counter, total: int) -> None:
+        """Bring a counter up to a `total` that is kept elsewhere."""
+        counter.inc(total - self._totals.get(counter, 0))
+        self._totals[counter] = total
+
     def set_status(self, status: AggregatorStatus) -> None:
         """Set the Prometheus gauges that all kinds of job have, such as the iteration, from `status`."""
         self.iteration.set(status.iteration)
         self.required.set(status.required)
         self.backups.set(status.backups)
         self.set_phase(status.phase)
-        self.set_training_metrics(status)
         self.batches.publish(status.members)
         self.slowdown.publish(status.timing)
         self.hang.publish(status.hang, status.members)
@@ -151,8 +141,6 @@ class Metrics(CommonMetrics):
         self.noise_scale_error.set(status.noise_scale.error if status.noise_scale else math.nan)
         self.set_workers(collections.Counter(member.state for member in status.members))
 
-    def set_training_metrics(self, status: AggregatorStatus) -> None:
-        """Set the gradient norm and the program's metrics, removing the series of names that are gone."""
         self.gradient_norm.set(math.nan if status.gradient_norm is None else status.gradient_norm)
         best = {status.best.metric: status.best.value} if status.best else {}
         for gauge, values in (

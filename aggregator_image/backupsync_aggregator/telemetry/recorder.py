@@ -1,8 +1,9 @@
 """Writes each trace line, and updates the metrics and the status values from it."""
 
+import logging
 import math
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from itertools import pairwise
 from statistics import median
 
@@ -12,7 +13,7 @@ from backupsync import reasons
 from backupsync.analysis.best_and_mean_metrics import mean_of
 from backupsync.analysis.metrics.window_builder import WindowBuilder
 from backupsync.analysis.metrics.window_stats import sample_of
-from backupsync.analysis.run_warnings import RunCounters
+from backupsync.analysis.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.analysis.run_warnings.checks import SUMMED_UP
 from backupsync.analysis.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.analysis.waiting.parameter_server import GradientWaits
@@ -35,6 +36,8 @@ _PAUSE_STEPS = 2
 _FLUSH_SECONDS = 1.0
 _MAX_LOGGED = 64
 _Values = dict[str, float]
+
+_log = logging.getLogger(__name__)
 
 
 class Recorder:
@@ -75,9 +78,10 @@ class Recorder:
         """The job's running totals, including those of earlier aggregators."""
         self.busy: dict[MemberId, deque[float]] = {}
         """Each worker's recent step times in seconds, from the mini-batches that it computed to the end."""
+        self.logged_reasons: set[str] = set()
         self._metrics = metrics
-        self._windows = windows
-        self._trace = trace
+        self.windows = windows
+        self.trace = trace
         self.opened = False
         self._held: list[Line] = []
         self._flushed = 0.0
@@ -90,11 +94,11 @@ class Recorder:
     def open(self, header: Header | None, *first: Line) -> None:
         """Start a trace with `header`, or append if that is None: `first`, then the buffered lines."""
         self.opened = True
-        if self._trace is not None and not self._trace.opened:
-            self._trace.open(truncate=header is not None)
+        if self.trace is not None and not self.trace.opened:
+            self.trace.open(truncate=header is not None)
             for line in (header, *first, *self._held):
                 if line is not None:
-                    self._trace.write(_json_safe(line))
+                    self.trace.write(_json_safe(line))
             self.flush()
         self._held.clear()
 
@@ -104,25 +108,27 @@ class Recorder:
         return self._data_length()
 
     @property
-    def trace(self) -> TraceFile | None:
-        """The writer of the job's trace file; None if tracing is off."""
-        return self._trace
-
-    @property
     def problem(self) -> str:
         """Why writing the trace has failed, such as a full disk, so that it ends early; "" if it has not."""
-        return self._trace.problem if self._trace is not None else ""
+        return self.trace.problem if self.trace is not None else ""
 
-    @property
-    def warnings(self) -> tuple[Remark, ...]:
-        """A warning that the trace is incomplete, if writing it has failed; otherwise empty."""
+    def warnings(self, context: RunContext) -> tuple[Remark, ...]:
+        """Return the warnings about the run, and one if the trace is incomplete."""
         remedy = "the rest of the run will be missing from reports, plots and replays; free some disk space"
-        return (Remark(reasons.TRACE_INCOMPLETE, self.problem, remedy),) if self.problem else ()
+        incomplete = (Remark(reasons.TRACE_INCOMPLETE, self.problem, remedy),) if self.problem else ()
+        return warnings_for(self.counters, context) + incomplete
+
+    def log_new(self, warnings: Iterable[Remark]) -> None:
+        """Log the first warning of each reason."""
+        for warning in warnings:
+            if warning.reason not in self.logged_reasons:
+                self.logged_reasons.add(warning.reason)
+                _log.warning("%s", warning.message)
 
     @property
     def exists(self) -> bool:
         """Whether an earlier aggregator of the job has left a trace file, to which this one can append."""
-        return self._trace is not None and self._trace.exists
+        return self.trace is not None and self.trace.exists
 
     def write(self, line: Line) -> None:
         """Write a line to the trace, or buffer it until that is open; update the status and metrics."""
@@ -144,28 +150,20 @@ class Recorder:
             self._publish_waiting()
         elif isinstance(line, Ended):
             self._ended = True
-        window = self._windows.on(line)
+        window = self.windows.on(line)
         if window is not None:
             self._metrics.windows.publish(window)
         if self._reader is not None:
             self._reader(line, window is not None)
-        if self._trace is not None and self.opened:
-            self._trace.write(_json_safe(line))
-        elif self._trace is not None:
+        if self.trace is not None and self.opened:
+            self.trace.write(_json_safe(line))
+        elif self.trace is not None:
             self._held.append(line)
 
     def warn_once(self, warning: Remark, iteration: int, now: float) -> None:
         """Write a warning for the user to the trace, unless the job already has one with the same reason."""
         if warning.reason not in self.counters.noticed:
-            self.write(
-                Noticed(
-                    at=now,
-                    iteration=iteration,
-                    reason=warning.reason,
-                    fact=warning.fact,
-                    remedy=warning.remedy,
-                )
-            )
+            self.write(Noticed.of(warning, now, iteration))
 
     def finite_metrics(self, metrics: _Values, iteration: int, source: str, now: float) -> _Values:
         """Drop NaN and infinity from `metrics`, and warn once per job, naming their `source`."""
@@ -229,20 +227,16 @@ class Recorder:
         busy = self.busy.get(member)
         return median(busy) if busy else None
 
-    def resize_windows(self, iterations: int, seconds: float) -> None:
-        """Change the minimum length of a window."""
-        self._windows.resize(iterations, seconds)
-
     def evaluates(self, member: MemberId) -> None:
         """Exclude a worker that starts to evaluate from the straggler statistics until it is done."""
-        self._windows.evaluates(member)
+        self.windows.evaluates(member)
         if self._waits is not None:
             self._waits.evaluates(member.rank)
 
     def keep_only(self, members: Collection[MemberId]) -> None:
         """Drop the step time statistics and the Prometheus series of all workers not in `members`."""
-        for member in self._windows.members - set(members):
-            self._windows.forget(member)
+        for member in self.windows.members - set(members):
+            self.windows.forget(member)
         for member in self.busy.keys() - members:
             del self.busy[member]
         self._metrics.windows.keep_only(members)
@@ -254,24 +248,23 @@ class Recorder:
 
     def flush(self, now: float | None = None) -> None:
         """Flush the trace. With `now`, do so at most once a second, and compact it if it is large."""
-        if self._trace is None:
+        if self.trace is None:
             return
         if now is None:
-            self._trace.flush()
+            self.trace.flush()
             return
         if now - self._flushed >= _FLUSH_SECONDS:
             self._flushed = now
-            self._trace.flush()
-        if self._trace.compact(now) is not None:
-            self._warn_summarized(self._trace, now)
+            self.trace.flush()
+        if self.trace.compact(now) is not None:
+            self._warn_summarized(self.trace, now)
 
     def close(self) -> None:
         """Close the trace."""
-        if self._trace is not None:
-            self._trace.close()
+        if self.trace is not None:
+            self.trace.close()
 
     def _warn_summarized(self, trace: TraceFile, now: float) -> None:
-        """Warn once that the trace has neared its size limit, so a summary replaces its oldest lines."""
         capacity = f"{trace.allowed / (1 << 20):.3g} MiB"
         fact = (
             f"the job's trace file is limited to {capacity}, so its oldest records are replaced by a summary"

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Final
 
-from backupsync.analysis.metrics.window_stats import is_duration
+from backupsync.analysis.metrics.window_stats import duration_or_zero
 from backupsync.protocol.control_api import AggregatorTiming
 from backupsync.runtime.cpu_usage import CpuTimes
 from backupsync.trace import Evaluation, Gradient, Iteration, Line, Membership, Traffic
@@ -146,11 +146,11 @@ class SlowdownMonitor:
                 self._has_pause = True
 
     def _add_gradient(self, line: Gradient) -> None:
-        working = _seconds(line.compute_seconds) + _seconds(line.data_seconds)
+        working = duration_or_zero(line.compute_seconds) + duration_or_zero(line.data_seconds)
         self._working_seconds = max(self._working_seconds, working)
         if self._sums is not None and line.examples > 0:
             reported = (line.cpu_seconds, line.run_queue_seconds, line.throttled_seconds)
-            self._sums.worker_seconds[line.rank] += CpuTimes(*map(_seconds, reported)).total
+            self._sums.worker_seconds[line.rank] += CpuTimes(*map(duration_or_zero, reported)).total
             self._sums.worker_examples[line.rank] += line.examples
 
     def _add_iteration(self, line: Iteration) -> None:
@@ -178,8 +178,3 @@ class SlowdownMonitor:
             self._history = advance(self._history, sums.window(cpu, self._read_cpu_limit()))
         self._is_warm = True
         self._sums = _Sums(cpu, sums.live, sums.required)
-
-
-def _seconds(reported: float | None) -> float:
-    """Return a time that a worker has reported, or 0 if it is missing or invalid."""
-    return reported if reported is not None and is_duration(reported) else 0.0

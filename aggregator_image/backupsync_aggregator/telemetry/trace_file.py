@@ -36,12 +36,11 @@ _MIN_GROWTH_PERCENT: Final = 25
 """The growth before the next compaction. With many workers, the summary alone can exceed the trigger."""
 _CHECK_SECONDS: Final = 1.0
 _RETRY_SECONDS: Final = 60.0
-"""How long to wait before trying again to compact (shrink) the trace file after that has failed."""
 _STEP_SECONDS: Final = 0.002
 """How long the event loop compacts at a time, before it handles workers' messages again."""
 _URGENT_STEP_SECONDS: Final = 0.01
 """The same while the file exceeds its limit, as it can when the limit falls."""
-_NUMBERED_NAME: Final = re.compile(r"(.+-epoch-)(\d+)\.jsonl")
+_NUMBERED_NAME: Final = re.compile(r"(?P<prefix>.+-epoch-)(?P<number>\d+)\.jsonl")
 
 _log = logging.getLogger(__name__)
 
@@ -219,11 +218,8 @@ class TraceFile:
         writer = self._writer
         if writer is None:
             return None
-        if (
-            self._compaction is None
-            and now - self._checked_at < _CHECK_SECONDS
-            and writer.tell() <= self._trigger_size
-        ):
+        is_check_due = now - self._checked_at >= _CHECK_SECONDS or writer.tell() > self._trigger_size
+        if self._compaction is None and not is_check_due:
             return None
         try:
             if self._compaction is not None:
@@ -254,7 +250,9 @@ class TraceFile:
         """Update the trace's size limit from the free space; return a new compaction if near it, or None."""
         earlier_size = _size(self._earlier)
         size = writer.tell() + earlier_size
-        self.allowed = min(self._limit, _share_of(_free(self.path) + size - self.reserved))
+        self.allowed = min(
+            self._limit, _share_of(shutil.disk_usage(self.path.parent).free + size - self.reserved)
+        )
         trigger_size = max(self.allowed * _TRIGGER_PERCENT // 100, self._min_size)
         self._trigger_size = trigger_size - earlier_size
         return Compaction([*self._earlier, self.path], trigger_size // 2) if size > trigger_size else None
@@ -295,17 +293,14 @@ class TraceFile:
 
 def earlier_traces(path: Path) -> list[Path]:
     """Return the trace files of earlier aggregators in the same directory, oldest first."""
-    match = _NUMBERED_NAME.fullmatch(path.name)
-    if match is None:
+    own = _NUMBERED_NAME.fullmatch(path.name)
+    if own is None:
         return []
-    prefix, number = match.groups()
     earlier: list[tuple[int, Path]] = []
     for other in path.parent.iterdir():
-        if (other_match := _NUMBERED_NAME.fullmatch(other.name)) is None:
-            continue
-        other_prefix, other_number = other_match.groups()
-        if other_prefix == prefix and int(other_number) < int(number):
-            earlier.append((int(other_number), other))
+        match = _NUMBERED_NAME.fullmatch(other.name)
+        if match and match["prefix"] == own["prefix"] and int(match["number"]) < int(own["number"]):
+            earlier.append((int(match["number"]), other))
     return [other for _, other in sorted(earlier)]
 
 
@@ -319,7 +314,3 @@ def _size(paths: Iterable[Path]) -> int:
 
 def _share_of(space: int) -> int:
     return max(space // _SPACE_DIVISOR, MIN_TRACE_BYTES)
-
-
-def _free(path: Path) -> int:
-    return shutil.disk_usage(path.parent).free

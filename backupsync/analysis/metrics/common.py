@@ -1,9 +1,10 @@
 """The metrics that need nothing but a job's trace lines and the states of its workers."""
 
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, ParamSpec
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Metric, generate_latest
 
 from backupsync.analysis.metrics.families import (
     OptionalMetrics,
@@ -40,6 +41,7 @@ _SECONDS_BUCKETS: Final = (
 )
 _PHASES: Final = ("Joining", "Training", "Evaluating", "Suspended", "Succeeded", "Failed")
 _STATES: Final = ("Live", "Candidate", "Lost", "Fenced")
+_P = ParamSpec("_P")
 
 
 class CommonMetrics:
@@ -50,11 +52,6 @@ class CommonMetrics:
         self._gauge = partial(Gauge, registry=self.registry)
         self._counter = partial(Counter, registry=self.registry)
         self._histogram = partial(Histogram, buckets=_SECONDS_BUCKETS, registry=self.registry)
-        self._add_progress_metrics()
-        self._add_worker_metrics()
-        self._add_families()
-
-    def _add_progress_metrics(self) -> None:
         self.iteration = self._gauge(
             "backupsync_iteration", "Optimizer updates that the job has applied so far."
         )
@@ -83,7 +80,6 @@ class CommonMetrics:
             ["phase"],
         )
 
-    def _add_worker_metrics(self) -> None:
         self.gradients = self._counter(
             "backupsync_gradients",
             "Gradients from workers, by outcome (accepted, dropped or refused).",
@@ -93,17 +89,18 @@ class CommonMetrics:
         self.registry.register(self.windows)
         self.workers = self._gauge("backupsync_workers", "Number of workers in each state.", ["state"])
 
-    def _add_families(self) -> None:
-        self.ddp = OptionalMetrics(ddp_families, {}, 0.0)
-        self.registry.register(self.ddp)
-        self._placement = OptionalMetrics(placement_families, Placement({}, {}))
-        self.registry.register(self._placement)
-        self.waiting = OptionalMetrics(waiting_families, WaitingTotals())
-        self.registry.register(self.waiting)
-        self.hang = OptionalMetrics(hang_families, None, ())
-        self.registry.register(self.hang)
-        self.batches = OptionalMetrics(batch_families, ())
-        self.registry.register(self.batches)
+        self.ddp = self._optional(ddp_families, {}, 0.0)
+        self._placement = self._optional(placement_families, Placement({}, {}))
+        self.waiting = self._optional(waiting_families, WaitingTotals())
+        self.hang = self._optional(hang_families, None, ())
+        self.batches = self._optional(batch_families, ())
+
+    def _optional(
+        self, families: Callable[_P, Iterable[Metric]], *args: _P.args, **kwargs: _P.kwargs
+    ) -> OptionalMetrics[_P]:
+        collector = OptionalMetrics(families, *args, **kwargs)
+        self.registry.register(collector)
+        return collector
 
     def count_gradient(self, line: Gradient) -> None:
         """Update the metrics for one gradient: the counts of gradients and examples, and the loss gauge."""

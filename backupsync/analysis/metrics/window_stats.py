@@ -7,7 +7,7 @@ whichever iteration those were computed for.
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, Generic, Literal, NamedTuple, TypeVar
+from typing import Final, Generic, Literal, NamedTuple, TypeVar, get_args
 
 from msgspec import Struct
 
@@ -19,7 +19,7 @@ from backupsync.trace import Gradient
 
 T = TypeVar("T")
 Part = Literal["busy", "compute", "data", "push", "arrival_lag"]
-PARTS: Final[tuple[Part, ...]] = ("busy", "compute", "data", "push", "arrival_lag")
+PARTS: Final[tuple[Part, ...]] = get_args(Part)
 """The names of the times that are measured for each mini-batch, in the order of the fields of `Sample`."""
 MEMBER_QUANTILES: Final = (0.5, 0.9)
 ITERATION_QUANTILES: Final = (0.5, 0.9, 0.99)
@@ -33,7 +33,6 @@ class MemberWindow(Struct, frozen=True, kw_only=True):
     """One worker's statistics over one window. A ratio is None if it is unknown."""
 
     window: int
-    """The window's number."""
     start: int
     """The worker's restarts in place. The statistics cover only its latest process."""
     samples: int
@@ -117,13 +116,13 @@ def sample_of(line: Gradient) -> Sample | None:
     # Other mini-batches may be abandoned when late, which would make a slow worker look fast.
     if not line.to_the_end or line.busy_seconds is None:
         return None
-    complete = line.outcome == Outcome.ACCEPTED or (
-        line.outcome == Outcome.DROPPED and line.reason in _COMPLETE
-    )
-    if not complete:
+    is_dropped_whole = line.outcome == Outcome.DROPPED and line.reason in _COMPLETE
+    if line.outcome != Outcome.ACCEPTED and not is_dropped_whole:
         return None
     scale = 1 / (line.share or 1)
-    working = min(line.busy_seconds, _or_zero(line.compute_seconds) + _or_zero(line.data_seconds))
+    working = min(
+        line.busy_seconds, duration_or_zero(line.compute_seconds) + duration_or_zero(line.data_seconds)
+    )
     return Sample(
         line.busy_seconds + (scale - 1) * working,
         line.compute_seconds and line.compute_seconds * scale,
@@ -175,10 +174,10 @@ class WorkerTally:
         self.samples.add(sample)
         self.threads.add(line.threads or ())
         if sample.busy is not None and is_duration(sample.busy):
-            self.busy += _or_zero(line.busy_seconds)
-            self.cpu += _or_zero(line.cpu_seconds)
-            self.run_queue += _or_zero(line.run_queue_seconds)
-            self.throttled += _or_zero(line.throttled_seconds)
+            self.busy += duration_or_zero(line.busy_seconds)
+            self.cpu += duration_or_zero(line.cpu_seconds)
+            self.run_queue += duration_or_zero(line.run_queue_seconds)
+            self.throttled += duration_or_zero(line.throttled_seconds)
 
     def leave(self, done: int, opened: int) -> None:
         """Mark the worker as absent after `done` iterations, in a window that began after `opened`."""
@@ -215,5 +214,6 @@ def _times(samples: list[Sample]) -> dict[Part, tuple[float, ...]]:
     return times
 
 
-def _or_zero(seconds: float | None) -> float:
+def duration_or_zero(seconds: float | None) -> float:
+    """Return a time that a worker has reported, or 0 if it is missing or invalid."""
     return seconds if seconds is not None and is_duration(seconds) else 0.0
