@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 from backupsync.protocol.batch_ranges import BatchRange
-from backupsync.protocol.wire.messages import DataShard
+from backupsync.protocol.wire.messages import SKIPPED_BATCH, DataShard
 from backupsync_aggregator.round import Origin, events
 from backupsync_aggregator.round.effects import AssignTicket
 from backupsync_aggregator.round.features.balancing.sized_tickets import SizedTickets
@@ -91,6 +91,25 @@ def test_lost_workers_do_not_change_the_updates_of_a_job_without_backups(policy,
         applied = set(range(job.round.next_ticket)) - set(job.unfinished) | job.ledger.spent
         assert applied == set(range(3 * job.round.iteration))
     assert job.round.iteration == 40
+
+
+@pytest.mark.parametrize("loss", ["None", "NaN"])
+@pytest.mark.parametrize("loaders", [0, 2])
+@pytest.mark.parametrize("seed", range(3))
+def test_the_next_mini_batch_replaces_a_left_out_one_in_any_order_of_arrival(loss, loaders, seed):
+    job = job_with_loaders(3, loaders=loaders)
+    rng = random.Random(seed)
+    while job.round.iteration < 5:
+        who = rng.choice(computing(job))
+        assigned = job.assignments[who]
+        if assigned.ticket not in (4, 9, 11):
+            job.push(who)
+        elif loss == "NaN":
+            job.commit(who, finite=False)
+        else:
+            job.on(events.BatchAbandoned(who, assigned.iteration, assigned.ticket, unreadable=SKIPPED_BATCH))
+            job.ready(who)
+    assert updates_of(job) == [[0, 1, 2], [3, 5, 6], [7, 8, 10], [12, 13, 14], [15, 16, 17]]
 
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
