@@ -208,8 +208,6 @@ class _Server(ThreadingMixIn, WSGIServer):
 
 
 class _DualStackServer(_Server):
-    """A server for both IPv4 and IPv6."""
-
     address_family = socket.AF_INET6
 
     def server_bind(self) -> None:

@@ -102,7 +102,6 @@ class RunWarnings:
         return structs.replace(breakdown, findings=findings)
 
     def _with_wait_cause(self, text: str) -> str:
-        """Append to a message about slow checkpoints the reason why they block training, if one is known."""
         return f"{text}; {self._saver.wait_cause}" if self._saver.wait_cause else text
 
     def _grace_warning(self, settings: LiveSettings | None) -> Remark | None:

@@ -75,7 +75,6 @@ class ClaimOwner(NamedTuple):
     """The job named in a claim file, with which an aggregator takes over a checkpoint directory."""
 
     job: str
-    """The UID of the job whose aggregator has written the claim."""
     run: str
     """The UID of the job that began the training. It differs from `job` after `checkpoint.resumeFrom`."""
 

@@ -173,7 +173,6 @@ class History:
         """By position, the weight in the gradient that it has lost by being skipped more often."""
         self._iterations = 0
         self._previously_skipping = set[int]()
-        """The ranks that skipped a backward pass in the previous iteration."""
 
     @property
     def passes(self) -> int:

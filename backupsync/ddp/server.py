@@ -75,7 +75,6 @@ class RankServer:
         self.live: dict[int, str] = {}
         """The device of each worker whose ranks are all connected; empty until its first iteration."""
         self.finished: set[int] = set()
-        """The ranks whose script has returned."""
         self.uses_ddp = True
         self.ignores_training = False
         """Set if some ranks have not connected. No iteration could complete, and they would be blamed."""

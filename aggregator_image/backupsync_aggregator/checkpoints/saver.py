@@ -50,7 +50,6 @@ class SaveHooks(NamedTuple):
     """The callbacks through which the writer of checkpoints reaches the rest of the aggregator."""
 
     progress: Callable[[], Progress] = dict
-    """Returns the progress to save in a checkpoint."""
     flush_trace: Callable[[], None] = lambda: None
     """Called before a checkpoint, so that the trace never ends before the newest one."""
     writing: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -120,7 +119,6 @@ class Saver:
         self.problem = ""
         """Why the last write failed; empty if none has since the last checkpoint that succeeded."""
         self.lacked_space = False
-        """Whether the last checkpoint failed because the volume had no room for it."""
         self.blocks_suspension = False
         """Whether the checkpoint of a suspension has failed, and none has succeeded since."""
         self._failed_at = 0.0

@@ -87,7 +87,6 @@ class SizeSetting(NamedTuple):
     """Where the user sets the checkpoint volume's size, for the advice in an error that it is too small."""
 
     path: str
-    """The path of the job's checkpoint directory, which the advice on a larger volume may name."""
     field: str | None = None
     """The manifest field with the volume's size; None for a local directory or the user's own volume."""
 

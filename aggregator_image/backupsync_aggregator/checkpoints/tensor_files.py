@@ -127,7 +127,6 @@ class StateDict(NamedTuple):
     metadata: str = "{}"
     """The `_metadata` that torch keeps in a `state_dict`, as JSON: the version of each module."""
     has_optimizer: bool = False
-    """Whether the file also holds the state of an optimizer."""
     frozen_digests: Mapping[str, str] = {}
     """The digests of the frozen parameters that the file omits, because its job's workers loaded them."""
 
@@ -223,7 +222,6 @@ def _reason(error: Exception) -> str:
 
 
 def _state_dict_in(saved: object, file: Path) -> Mapping[Any, torch.Tensor]:
-    """Return the saved `state_dict`, which may be nested in a larger dictionary."""
     if not isinstance(saved, Mapping):
         content = "an object that is not a dictionary, such as a whole model"
     else:

@@ -140,7 +140,6 @@ class Volume:
             self._directory.delete(files.names)
 
     def _update_expected_sizes(self, schema: Schema) -> None:
-        """Recompute the expected file sizes if `schema` has changed, as when parameters are unfrozen."""
         if schema is not self._schema:
             self._schema = schema
             trace = 0 if self._trace is None else self._trace.asked
@@ -199,7 +198,6 @@ def _same_volume(file: Path, directory: Path) -> bool:
 
 
 def _bytes_in(folder: Path) -> int:
-    """Return the space that deleting a folder of files frees."""
     with suppress(OSError):
         if not is_symlink(folder):
             return sum(map(_bytes_of, folder.iterdir()))

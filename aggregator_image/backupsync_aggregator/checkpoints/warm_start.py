@@ -84,7 +84,6 @@ class WarmStartSource:
     metadata: str | None = None
     """The `_metadata` of a model's `state_dict`, as JSON; None for a checkpoint."""
     foreign_optimizer: bool = False
-    """Whether the file also holds the state of a torch optimizer, which is not read."""
     choice: str = ""
     """Why this file was chosen, if that may surprise the user, as when a claim has several runs."""
     frozen_digests: Mapping[str, str] | None = None

@@ -90,9 +90,7 @@ class Handshake:
         callbacks: HandshakeCallbacks,
     ) -> None:
         self.desired: frozenset[MemberId] = frozenset()
-        """The workers that may join, as last listed by the backend."""
         self.iteration = 0
-        """The number of updates that the job has applied so far, which a joining worker is told."""
         self.refused: set[MemberId] = set()
         """The workers that were turned away because they run another program."""
         self.auth = Authenticator(
@@ -110,7 +108,6 @@ class Handshake:
         self._sender = sender
         self._executor = executor
         self._provider: Peer | None = None
-        """The worker that was asked to send the model's initial weights, or None if none is being asked."""
         self._initial: InitialState | None = None
 
     def payload_limit(self, peer: Peer | None) -> int:

@@ -73,7 +73,6 @@ class ProgramVersions:
         return remarks
 
     def _changes(self, new: Mapping[str, str]) -> Iterator[Remark]:
-        """Yield warnings about `new` digests that differ from the checkpoint's."""
         changed = [name for name, digest in new.items() if self._before.get(name, digest) != digest]
         if wire.EXAMPLE_LENGTHS in changed:
             changed.remove(wire.EXAMPLE_LENGTHS)
@@ -93,7 +92,6 @@ class ProgramVersions:
 
 
 def _refuse_other_program(differing: list[str]) -> None:
-    """Raise Rejected if a worker's files or frozen parameters are among the `differing` names."""
     if files := [name for name in differing if name not in (*_FROZEN, wire.EXAMPLE_LENGTHS)]:
         raise Rejected(
             wire.RefusalCode.PROGRAM,

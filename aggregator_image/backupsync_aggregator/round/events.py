@@ -82,7 +82,6 @@ class MemberReady(WorkerEvent, frozen=True):
 
     holds: int
     batches_per_epoch: int | None = None
-    """Mini-batches in one epoch of the worker's dataset, if known."""
     dataset_length: int | UnsetType | None = UNSET
     """The dataset's number of examples; None for a stream, and UNSET if the worker has no dataset."""
     is_implied: bool = False
@@ -182,7 +181,6 @@ class BatchAbandoned(WorkerEvent, frozen=True):
     unreadable: str = ""
     """The dataset's error if it could not read, or `SKIPPED_BATCH` if `loss` returned None."""
     repeat: bool = False
-    """Whether the worker asks to be assigned the abandoned mini-batch again."""
     position: int | None = None
     """The position in the shuffled order of the example that could not be read, if the worker knows it."""
 
@@ -203,7 +201,6 @@ class EvaluationDone(WorkerEvent, frozen=True):
     seconds: float
     error: str | None
     not_finite: tuple[str, ...] = ()
-    """Names of the returned metrics that were NaN or infinite; not included in `metrics`."""
     invalid: str | None = None
     """An error if a metric that `stopWhen` or `checkpoint.best` needs is not a number."""
 

@@ -175,7 +175,6 @@ class Service:
             self._check_resumable(directory)
         self._desired = desired_of(launch)
         self._shares_memory = spec.may_share_memory and launch.endpoint.startswith("ipc://")
-        """Whether workers exchange tensors with the aggregator through shared memory."""
         earlier = earlier_header(launch)
         self._real_clock = Clock(progress.get("started") or (earlier.started if earlier else None))
         self._initial_digest: str = progress.get("initial_digest", "")
@@ -222,7 +221,6 @@ class Service:
         check_fixed_settings(self._launch.job, self._spec, self._settings, best, start_over)
 
     def _create_round(self, progress: dict[str, Any]) -> AnyRound:
-        """Create the state machine that assigns mini-batches, and accepts or drops the gradients."""
         now = self._real_clock.now()
         if self._launch.replay_file is not None:
             traced = History.read(read_trace(Path(self._launch.replay_file)))
@@ -416,7 +414,6 @@ class Service:
                 self._report_optimizer(store)
 
     def _report_optimizer(self, store: ParameterStore) -> None:
-        """Log the optimizer's parameter groups, and warn about rates and schedules that seem unintended."""
         optimizer = store.spec.training.optimizer or store.parameters.optimizer
         groups = listed_groups(optimizer, store.parameters.schema)
         for group in groups:
@@ -433,7 +430,6 @@ class Service:
                 self._recorder.write(Noticed.of(remark, self._clock.now(), self._round.iteration))
 
     def _begin(self, initial: ReceivedState) -> None:
-        """Start training once the first worker has sent its model's initial parameters."""
         if self._incomplete is None:
             store = self._create_store(initial)
         else:
@@ -450,7 +446,6 @@ class Service:
         return store
 
     def _create_store(self, initial: ReceivedState) -> Store:
-        """Create a new job's store from `initial` and any warm start, and write checkpoint 0."""
         optimizer = self._optimizer.description
         if optimizer is None and self._spec.has_program_optimizer:
             raise Rejected(RefusalCode.MALFORMED, "the worker has not described the program's optimizer")
@@ -598,7 +593,6 @@ class Service:
             self._rollback.restore_record()
 
     def _progress(self) -> dict[str, Any]:
-        """Return the part of a checkpoint that is not tensors."""
         given_up = self._round.given_up
         counters = self._recorder.counters
         counters = msgspec.structs.replace(  # a resumed job tries these again

@@ -68,12 +68,10 @@ class Recorder:
         self.learning_rate: float | None = None
         self.gradient_norm: float | None = None
         self.logged: dict[str, float] = {}
-        """The latest value of each metric that the program logged."""
         self.evaluation: dict[str, float] = {}
         """The latest evaluation's metrics; empty if it had no result."""
         self.evaluation_iteration: int | None = None
         self.evaluation_problem = ""
-        """The error with which the latest evaluation failed; "" if it succeeded, or none has run."""
         self.counters = counters or RunCounters()
         """The job's running totals, including those of earlier aggregators."""
         self.busy: dict[MemberId, deque[float]] = {}

@@ -56,7 +56,6 @@ class Window(NamedTuple):
     live: int
     required: int
     cpu_limit: float = math.inf
-    """How many CPUs the aggregator may use."""
 
 
 class Usual(NamedTuple):
@@ -80,7 +79,6 @@ class History(NamedTuple):
     calm_windows: int = 0
     """For a slow aggregator, the latest windows in a row without a slowdown."""
     timing: AggregatorTiming | None = None
-    """The latest and usual timings and any slowdown; None until the usual times are known."""
 
 
 def advance(history: History, window: Window) -> History:

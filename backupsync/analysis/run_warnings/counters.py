@@ -128,7 +128,6 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     unreadable_examples: list[str] = []
     """The first few dataset examples that raised an error when they were loaded, such as `dataset[357]`."""
     skipped_batches: int = 0
-    """The mini-batches that the program skipped by returning None as the loss."""
     evaluated: int = 0
     unevaluated: int = 0
     """The evaluations that failed or timed out, without those that were cancelled."""

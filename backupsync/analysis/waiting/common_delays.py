@@ -49,7 +49,6 @@ class JobFacts(NamedTuple):
     """The job's spec; None for a DDP job, whose script has the settings."""
     iteration_seconds: float
     has_length: bool = True
-    """Whether the dataset has a length; False for a stream."""
     is_on_one_host: bool = False
     has_current_values: bool = True
     """Whether `spec` has the job's current settings; False if the job may have resumed with others. The

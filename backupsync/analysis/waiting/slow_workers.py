@@ -49,7 +49,6 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
     """Tracks which workers are slow now, and how much time slow workers have cost the job."""
 
     blocks: int = 0
-    """How many blocks have been analyzed."""
     waiting_seconds: float = 0.0
     hidden_seconds: float = 0.0
     workers: dict[int, SlowWorker] = {}

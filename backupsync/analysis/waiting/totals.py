@@ -337,7 +337,6 @@ def _key_with_cause(delay: Delay, cause: str) -> str:
 
 
 def _kind(delay: Delay) -> tuple[str, bool, bool]:
-    """Return the key by which delays are grouped into one finding."""
     return delay.cause, delay.rank is None, _is_unexplained(delay)
 
 

@@ -25,7 +25,6 @@ class Batching:
     length: int | None = None
     """The number of examples in the dataset; None for a stream, and until a worker has reported it."""
     streamed: bool = False
-    """Whether a worker has reported that the dataset is a stream."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Self:

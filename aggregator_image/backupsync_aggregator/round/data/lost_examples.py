@@ -24,7 +24,6 @@ class LostExamples:
         self.unrecorded: dict[int, LeftOut] = {}
         """The trace line of each of them, which is written once its loss is final."""
         self.cause = ""
-        """What has happened in the latest loss."""
 
     @property
     def total(self) -> int:

@@ -25,7 +25,6 @@ class AdaptiveWaitState:
         self.silent: frozenset[MemberId] = frozenset()
         """The workers that have missed two heartbeats, and are not waited for."""
         self.announcements = 0
-        """How many finish times have been announced in the current iteration."""
         self.previous_arrival: tuple[float, Assignment] | None = None
         """When the previous iteration accepted its N-th gradient, and its assignment; None if divided."""
 
@@ -100,14 +99,12 @@ class StreamsState:
 
     def __init__(self, saved: SavedStream) -> None:
         self.shared = StateHistory(saved.shared)
-        """The saved states of a stream that every worker reads."""
         self.data_shards: DataShardsState | None = None
         """None if the stream is not sharded."""
         self.starts = StreamStarts(saved)
         self.cannot_restart = False
         """Whether the stream, or one of its data shards, had no examples in a later pass."""
         self.has_reported_data_shard = False
-        """Whether a worker has told this aggregator that it reads a data shard."""
         self.catching_up: dict[MemberId, tuple[int, int]] = {}
         """The mini-batch reached and the one needed, of each worker that is skipping far ahead."""
         self.furthest_read: StreamPosition | None = None

@@ -161,7 +161,6 @@ class Quorum:
 
 
 def _since(since: float | None, is_true: bool, now: float) -> float | None:
-    """Return since when a condition has been true, or None if it is false now."""
     if not is_true:
         return None
     return now if since is None else since

@@ -161,7 +161,6 @@ class _Choice:
         return examples * max(worker.pace.seconds_per_example)
 
     def _iterations_until_next(self) -> float:
-        """Return the iterations until the next evaluation is due, which may be the final one."""
         state = self._state
         training = state.spec.training
         intervals = [training.evaluation.every_iterations or math.inf]

@@ -63,7 +63,6 @@ class DataShardHandovers:
         self.rank_of = list(range(total))
         """The reader of each data shard, by index. Its worker may be absent at the moment."""
         self._absent_since: dict[int, float] = {}
-        """Since when each rank that has a data shard has been unable to train."""
         self._recent: list[float] = [0.0] * total
         """Each data shard's mini-batches since any last moved, which show the speed of its present worker."""
         self._seeking: tuple[int, float] | None = None

@@ -104,7 +104,6 @@ def describe_reads(state: State, worker: WorkerState, assignment: Assignment) ->
 
 
 def _following(positions: DataShardPositions, indices: list[int], count: int) -> tuple[DataShardBatch, ...]:
-    """Predict the next `count` new mini-batches that are handed out of these data shards."""
     choices = sorted(
         (_handed_out(positions, index) + earlier, index, number)
         for index in indices
