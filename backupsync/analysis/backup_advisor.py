@@ -198,21 +198,15 @@ def advise_balancing(
     )
 
 
-def advise_local_steps(
-    stats: StepStats, machines: int, steps: int, unpacked: float = 1.0
-) -> LocalStepsAdvice | None:
-    """Recommend a number of local steps, from a job that ran with `steps`; None without worker timings.
-
-    `unpacked` is how many times as long as measured a synchronization would take without local steps.
-    """
+def advise_local_steps(stats: StepStats, machines: int, steps: int) -> LocalStepsAdvice | None:
+    """Recommend a number of local steps, from a job that ran with `steps`; None without worker timings."""
     if not stats.working_seconds:
         return None
     step = stats.working_seconds / steps
     exchange = exchange_seconds(stats, machines)
 
     def seconds(count: int) -> float:
-        share = exchange * unpacked if count == 1 else exchange / count
-        return (step + share) * (1 + (LOCAL_COST - 1) * math.log2(count) / _LOCAL_COST_DOUBLINGS)
+        return (step + exchange / count) * (1 + (LOCAL_COST - 1) * math.log2(count) / _LOCAL_COST_DOUBLINGS)
 
     max_seconds = MIN_SPEEDUP * min(map(seconds, _LOCAL_STEPS))
     best = next(count for count in (steps, *_LOCAL_STEPS) if seconds(count) <= max_seconds)

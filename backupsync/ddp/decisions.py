@@ -201,7 +201,9 @@ class Decider:
         if all(rank_work.is_whole for rank_work in work):
             self.history.add_weights(timeline.passes, skips)
 
-        self._plan()
+        if self._is_deciding:
+            self.policy.backups = max(1, self.backups)
+            self.policy.plan()
         self._last_iteration = iteration
         self._last_ended_at = now
         self._forget(iteration)
@@ -220,12 +222,6 @@ class Decider:
             seconds = [pass_.done.forward + pass_.backward for pass_ in rank_work.passes]
             costs.append([pass_seconds / history.slowdown for pass_seconds in seconds])
         return costs
-
-    def _plan(self) -> None:
-        if not self._is_deciding:
-            return
-        self.policy.backups = max(1, self.backups)
-        self.policy.plan()
 
     def _forget(self, iteration: int) -> None:
         for table in (self._passes, self._deadlines, self._work):

@@ -220,7 +220,10 @@ class History:
         self.timelines.appendleft(timeline)
         self._iterations_since_skip = 0 if skips else self._iterations_since_skip + 1
         if self._iterations_since_skip == _FORGET_ITERATIONS:
-            self._forget_cost_of_skips()
+            self._lost_overlap = _zeros(_MEDIAN_OF)
+            for history in self.ranks:
+                history.skip_seconds = _zeros(_MEDIAN_OF)
+                history.extra_other.clear()
         return saved
 
     def add_weights(self, passes: int, skips: Skips) -> None:
@@ -263,12 +266,6 @@ class History:
             history.recheck = min(2 * history.recheck, _LAST_RECHECK)
         history.ratios.append(done.backward / done.forward)
         self._longest = max(self._longest, _LongestBackward(done.backward, done.size or 1))
-
-    def _forget_cost_of_skips(self) -> None:
-        self._lost_overlap = _zeros(_MEDIAN_OF)
-        for history in self.ranks:
-            history.skip_seconds = _zeros(_MEDIAN_OF)
-            history.extra_other.clear()
 
     def _measure_longer_all_reduce(self, timeline: Timeline) -> float:
         """Return what all ranks waited longer for the all-reduce due to skips, and update `lost_overlap`."""

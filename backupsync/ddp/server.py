@@ -374,18 +374,15 @@ class RankServer:
         if not self._routes:  # it was the last rank, so the totals are final
             while self._updated_warnings:
                 _, warning = self._updated_warnings.popitem()
-                self._record_warning(warning, now)
+                self._record(Noticed.of(warning, now, self.iteration))
 
     def _warn(self, warning: Remark, now: float) -> None:
         """Trace the first warning of a reason. Its latest figures are written when the script has ended."""
         if (first := self._first_warnings.get(warning.reason)) is None:
             self._first_warnings[warning.reason] = warning
-            self._record_warning(warning, now)
+            self._record(Noticed.of(warning, now, self.iteration))
         elif warning.remedy == first.remedy and warning != first:
             self._updated_warnings[warning.reason] = warning
-
-    def _record_warning(self, warning: Remark, now: float) -> None:
-        self._record(Noticed.of(warning, now, self.iteration))
 
     def _tell(self, rank: int, message: wire.ToRank) -> bool:
         if rank not in self._routes:

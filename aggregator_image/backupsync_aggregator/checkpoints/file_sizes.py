@@ -51,7 +51,9 @@ def file_sizes(
     )
     state = _optimizer_state(spec, schema, program_optimizer)
     first_state = _optimizer_state(spec, schema, program_optimizer, step=False)
-    description = _optimizer_description_bytes(program_optimizer)
+    description = 0
+    if program_optimizer is not None:
+        description = len(json.dumps({PROGRAM_OPTIMIZER: msgspec.to_builtins(program_optimizer)}, indent=1))
     return FileSizes(
         checkpoint=_checkpoint_bytes(spec, schema, [*weights, *state]) + description,
         first_checkpoint=_checkpoint_bytes(spec, schema, [*weights, *first_state]) + description,
@@ -94,12 +96,6 @@ def _checkpoint_bytes(spec: JobSpec, schema: Schema, tensors: list[_Tensor]) -> 
     )
     files = 4 + shards  # the folder, the state, the document and the checksums
     return contents + document + files * _BLOCK_BYTES
-
-
-def _optimizer_description_bytes(program_optimizer: OptimizerDescription | None) -> int:
-    if program_optimizer is None:
-        return 0
-    return len(json.dumps({PROGRAM_OPTIMIZER: msgspec.to_builtins(program_optimizer)}, indent=1))
 
 
 def _description_bytes(name: str) -> int:

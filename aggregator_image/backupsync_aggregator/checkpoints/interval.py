@@ -15,27 +15,22 @@ class CheckpointInterval:
 
     def __init__(self, iterations: int | None, seconds: float | None) -> None:
         self._iterations = iterations
-        self._seconds = seconds
+        self.seconds = seconds
         self._attempted_iteration = 0
         self._seen_iteration = 0
         self._since: float | None = None
 
     @property
-    def seconds(self) -> float | None:
-        """The seconds between regular checkpoints (`checkpoint.everySeconds`), or None if not set."""
-        return self._seconds
-
-    @property
     def fields(self) -> str:
         """The names of the manifest's checkpoint interval fields that are set, joined for a message."""
-        values = {"checkpoint.everyIterations": self._iterations, "checkpoint.everySeconds": self._seconds}
+        values = {"checkpoint.everyIterations": self._iterations, "checkpoint.everySeconds": self.seconds}
         return " and ".join(name for name, value in values.items() if value is not None)
 
     def change(self, iterations: int | None, seconds: float | None) -> bool:
         """Set the intervals, which count from the previous checkpoint; return whether they changed."""
-        differs = (iterations, seconds) != (self._iterations, self._seconds)
+        differs = (iterations, seconds) != (self._iterations, self.seconds)
         self._iterations = iterations
-        self._seconds = seconds
+        self.seconds = seconds
         return differs
 
     def restart(self, iteration: int) -> None:
@@ -52,7 +47,7 @@ class CheckpointInterval:
         if iteration == self._seen_iteration:
             return False
         self._seen_iteration = iteration
-        if self._seconds is not None and now - self._since >= self._seconds:
+        if self.seconds is not None and now - self._since >= self.seconds:
             return True
         return self.has_passed_multiple(iteration)
 

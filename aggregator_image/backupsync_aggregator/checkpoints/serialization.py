@@ -282,16 +282,14 @@ def _schema_of(spec: JobSpec, document: Mapping[str, Any]) -> Schema:
     return written
 
 
-def _named(
-    role: str, entries: tuple[TensorEntry, ...] | list[TensorEntry], tensors: list[torch.Tensor]
-) -> dict[str, torch.Tensor]:
+def _named(role: str, entries: Sequence[TensorEntry], tensors: list[torch.Tensor]) -> dict[str, torch.Tensor]:
     return {f"{role}.{entry.name}": tensor for entry, tensor in zip(entries, tensors, strict=True)}
 
 
 def _fill(
     tensors: Mapping[str, torch.Tensor],
     role: str,
-    entries: tuple[TensorEntry, ...] | list[TensorEntry],
+    entries: Sequence[TensorEntry],
     views: list[torch.Tensor],
 ) -> None:
     for entry, view in zip(entries, views, strict=True):

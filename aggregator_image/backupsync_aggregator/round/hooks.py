@@ -17,8 +17,7 @@ from backupsync_aggregator.round.workers.worker_state import Assignment, WorkerS
 
 def before_offers(state: State) -> None:
     """Start an evaluation on an idle worker if one is due, before idle workers are given mini-batches."""
-    if evaluation_scheduler.may_start(state):
-        evaluation_scheduler.start(state)
+    evaluation_scheduler.start_if_due(state)
 
 
 def allow_start(state: State, worker: WorkerState) -> bool:

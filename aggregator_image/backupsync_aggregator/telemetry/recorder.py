@@ -288,7 +288,7 @@ class Recorder:
         metrics = self._metrics
         metrics.count_iteration(line)
         if self.slowdown.seems_slow:  # advice about shards must rest on the aggregator's usual times
-            self.counters.timing.forget()
+            self.counters.timing.times.clear()
         if line.learning_rate is not None:
             metrics.learning_rate.set(line.learning_rate)
         if line.loss is not None:

@@ -82,10 +82,8 @@ class WindowMetrics(Collector):
 
 def _job_families(window: Window | None) -> Iterator[GaugeMetricFamily]:
     for name, text in _JOB_GAUGES.items():
-        family = GaugeMetricFamily(f"backupsync_window_{name}", text, labels=())
-        if window is not None:
-            family.add_metric((), getattr(window, _FIELDS.get(name, name)))
-        yield family
+        value = None if window is None else getattr(window, _FIELDS.get(name, name))
+        yield GaugeMetricFamily(f"backupsync_window_{name}", text, value=value)
     family = GaugeMetricFamily(
         "backupsync_window_iteration_seconds",
         "Time from the start of an iteration to its update, over the latest completed metrics window.",

@@ -52,10 +52,6 @@ class RecentIterations(Struct, omit_defaults=True):
             self.working = max(self.working, (line.compute_seconds or 0.0) + (line.data_seconds or 0.0))
             self.busy = max(self.busy, line.busy_seconds or 0.0, self.working)
 
-    def forget(self) -> None:
-        """Drop the recorded times of all completed iterations."""
-        self.times.clear()
-
     def updated(self, line: Iteration) -> None:
         """Record how much of a finished iteration went to computing, transfers, the update and the rest."""
         if self.working:

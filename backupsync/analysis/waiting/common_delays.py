@@ -65,11 +65,10 @@ def is_slow_enough_for_int8(link_bytes: float, exchange_seconds: float) -> bool:
 
 
 def with_common_delays(breakdown: TimeBreakdown, job: JobFacts, recent: TimeBreakdown) -> TimeBreakdown:
-    """Return the `breakdown` of a job's time, adding a diagnosis of each large overhead of all workers.
+    """Add a finding for each large overhead of all workers, and adapt the other remedies to the job.
 
-    Examples are data loading, communication and checkpoints. The suggested fixes follow from `recent`, the
-    breakdown since the job was last resumed or its checkpoint intervals were edited, as the user may have
-    applied one of them then. The fixes of the existing diagnoses are adapted to the job's settings.
+    The new remedies follow from `recent`, the breakdown since the job was last resumed or its checkpoint
+    intervals were edited, as the user may have applied one of them then.
     """
     findings = [_with_backup_advice(finding, job) for finding in breakdown.findings]
     findings = [_with_grouping_advice(finding, job) for finding in findings]
@@ -178,11 +177,7 @@ def _checkpoint_remedy(job: JobFacts, ratio: float) -> str:
 
 
 def _longer_interval(job: JobFacts, ratio: float, *paths: str) -> str:
-    """Return advice to lengthen the evaluation or checkpoint intervals at these paths of the spec.
-
-    `ratio` is the fraction of the time that their pauses take now. Paths that the job does not set are left
-    out.
-    """
+    """Advise longer values for those of the intervals `paths` that are set, whose pauses take `ratio`."""
     factor = ratio / max(1 - ratio, _TARGET_SHARE) / _TARGET_SHARE
     intervals = {path: value for path in paths if (value := value_of(job.spec or {}, path))}
     if intervals and not job.has_current_values:
@@ -197,11 +192,7 @@ def _round_up(number: float) -> int:
 
 
 def _with_backup_advice(finding: Finding, job: JobFacts) -> Finding:
-    """Return a diagnosed cause of waiting, with the advice to add a backup worker if that would help.
-
-    That is so if a parameter server job has none, and loses over `LARGE_SHARE` of its time to one slow
-    machine. Otherwise `finding` is returned unchanged.
-    """
+    """Add the advice to get a backup worker, if a job without one loses much time to one slow machine."""
     is_one_slow_machine = finding.cause in SLOW_MACHINE and len(finding.ranks) == 1
     if job.spec is None or not is_one_slow_machine or finding.ratio <= LARGE_SHARE:
         return finding
@@ -212,11 +203,7 @@ def _with_backup_advice(finding: Finding, job: JobFacts) -> Finding:
 
 
 def _with_grouping_advice(finding: Finding, job: JobFacts) -> Finding:
-    """Return a diagnosis that some batches take longer than others, with a fix for a parameter server job.
-
-    The default advice needs a sampler of one's own, which only a DDP job has. Diagnoses of other causes, and
-    those of a DDP job, are returned unchanged.
-    """
+    """Replace the default remedy for uneven batches, which needs a sampler that only a DDP job has."""
     if finding.cause != "batches" or job.spec is None:
         return finding
     changes = suggestions.grouping_by_length(job.spec) if job.has_length else {}

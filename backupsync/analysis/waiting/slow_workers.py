@@ -75,6 +75,7 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
                 continue
             slow_blocks = self.blocks + 1 - first_blocks[lost.rank]
             slow_seconds = earlier.seconds + scale * seconds
+            is_repeated = slow_blocks >= CONFIRMING_BLOCKS and slow_seconds >= CONFIRMING_SECONDS
             workers[lost.rank] = SlowWorker(
                 rank=lost.rank,
                 attempt=lost.attempt,
@@ -82,7 +83,7 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
                 slowdown=lost.slowdown,
                 seconds=slow_seconds,
                 lost_seconds=earlier.lost_seconds + scale * (lost.seconds + lost.hidden_seconds),
-                is_confirmed=_is_confirmed(slow_blocks, slow_seconds),
+                is_confirmed=is_repeated or slow_seconds >= LASTING_SECONDS,
             )
             self.waiting_seconds += scale * lost.seconds
             self.hidden_seconds += scale * lost.hidden_seconds
@@ -99,10 +100,6 @@ class SlowWorkers(Struct, kw_only=True, omit_defaults=True):
         """Return the workers that have been slow for long enough to report, the costliest first."""
         confirmed = (worker for worker in self.current() if worker.is_confirmed)
         return tuple(sorted(confirmed, key=lambda worker: -worker.lost_seconds))
-
-
-def _is_confirmed(blocks: int, seconds: float) -> bool:
-    return seconds >= LASTING_SECONDS or (blocks >= CONFIRMING_BLOCKS and seconds >= CONFIRMING_SECONDS)
 
 
 def _drained(workers: Iterable[SlowWorker], fast_seconds: float) -> dict[int, SlowWorker]:

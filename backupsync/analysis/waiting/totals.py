@@ -10,6 +10,7 @@ from msgspec import UNSET, Struct, UnsetType, field, structs
 from backupsync.analysis.waiting.causes import CAUSES, FREEZE_OBJECTS, PERSISTENT_WORKERS, SLOW_MACHINE
 from backupsync.analysis.waiting.slow_workers import SlowWorker, SlowWorkers
 from backupsync.analysis.waiting.time_shares import describe_shares, time_shares
+from backupsync.runtime.formatting import format_count
 from backupsync.trace import Delay, Excess, Waiting
 
 MIN_SHARE: Final = 0.02
@@ -418,26 +419,22 @@ def _facts(delay: Delay, excess: Excess, noun: str) -> str:
         f"{seconds:,.1f} s longer {phase}" for phase, seconds in phases.items() if seconds >= min_seconds
     ]
     facts = [
-        f"in {_counted(excess.iterations, 'iteration')}, {noun} {delay.rank} took a total of "
+        f"in {format_count(excess.iterations, 'iteration')}, {noun} {delay.rank} took a total of "
         + " and ".join(times)
         + (f" ({delay.line})" if delay.line else "")
     ]
     if excess.cpu_wait_seconds >= min_seconds:
         facts.append(f"it waited {excess.cpu_wait_seconds:,.1f} s longer for a CPU")
     if excess.compilations > 0:
-        facts.append(f"it compiled {_counted(excess.compilations, 'more graph')} with torch.compile")
+        facts.append(f"it compiled {format_count(excess.compilations, 'more graph')} with torch.compile")
     if excess.hooks > 0:
-        facts.append(f"its model has {_counted(excess.hooks, 'more hook')}")
+        facts.append(f"its model has {format_count(excess.hooks, 'more hook')}")
     if excess.modules > 0:
-        facts.append(f"its model has {_counted(excess.modules, 'more module')}")
+        facts.append(f"its model has {format_count(excess.modules, 'more module')}")
     if excess.threads > 0:
         where = f" ({excess.thread_line})" if excess.thread_line else ""
-        facts.append(f"it has {_counted(excess.threads, 'more busy thread')}{where}")
+        facts.append(f"it has {format_count(excess.threads, 'more busy thread')}{where}")
     return "".join(f"; {fact}" for fact in facts)
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def waiting_for(ranks: Sequence[int], nodes: Sequence[str] = (), noun: str = "rank") -> str:

@@ -134,11 +134,9 @@ def before_iteration(state: State) -> None:
         _await_those_behind(state, data_shards, trained)
         return
     policy = _policy(state, data_shards)
-    exchange = (
-        data_shards.handovers.due_exchange(trained, policy, state.now)
-        if data_shards.obstacle is None
-        else None
-    )
+    exchange = None
+    if data_shards.obstacle is None:
+        exchange = data_shards.handovers.due_exchange(trained, policy, state.now)
     if exchange is not None and policy.is_exact is None:
         data_shards.trial_index = exchange.ahead
     elif exchange is not None:
@@ -185,9 +183,8 @@ def reassign(state: State) -> None:
     can_move = obstacle(state) is None
     total = data_shards.positions.total
     must_divide = _ranks(state) > total or (_ranks(state) < total and not can_move)
-    if (
-        must_divide and state.streams.has_reported_data_shard
-    ):  # until then, it is not known whether they can move
+    # Until a worker has reported its data shard, it is not known whether they can move.
+    if must_divide and state.streams.has_reported_data_shard:
         _follow_scaling(state, data_shards, can_move=can_move)
     if not state.begun or state.conclusion is not None:
         return
