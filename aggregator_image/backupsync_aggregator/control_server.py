@@ -194,7 +194,6 @@ class _Server(ThreadingMixIn, WSGIServer):
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore clients that disconnect mid-request."""
         if not isinstance(sys.exception(), OSError):
             super().handle_error(request, client_address)
 

@@ -46,7 +46,6 @@ class StoredTensor(Struct, frozen=True):
     """One tensor of a sharded checkpoint: its dtype, its shape, and its pieces in the shards' files."""
 
     dtype: str
-    """The tensor's dtype, as safetensors names it."""
     shape: tuple[int, ...]
     pieces: tuple[StoredPiece, ...]
 

@@ -48,11 +48,8 @@ class Update(NamedTuple):
 
 @dataclass
 class _OpenPass:
-    """Tracks which ranks have reached one backward pass of an unfinished iteration, and who may skip it."""
-
     arrived: set[int] = field(default_factory=set)
     ready_ranks: Counter[int] = field(default_factory=Counter)
-    """By worker, how many of its ranks have reached this backward pass."""
     workers_ready_at: list[float] = field(default_factory=list)
     """The times at which workers had all their ranks ready for this backward pass, earliest first."""
     permitted: set[int] = field(default_factory=set)
@@ -89,7 +86,6 @@ class Decider:
         self._work: defaultdict[tuple[int, int], Work] = defaultdict(Work)
         """The forward and backward passes that the ranks have reported, by (iteration, rank)."""
         self._finished_ranks: defaultdict[int, set[int]] = defaultdict(set)
-        """By iteration, the ranks that have reported finishing its last backward pass."""
         self._last_iteration: int | None = None
         self._last_ended_at = 0.0
 
@@ -178,7 +174,6 @@ class Decider:
         return worker in open_pass.permitted
 
     def _complete(self, iteration: int, now: float) -> Update:
-        """Summarize an iteration that all ranks have reported, and plan the next one."""
         work = [self._work[iteration, rank] for rank in range(len(self.history.ranks))]
         timeline = Timeline(work)
         last_indexes = {rank_work.passes[-1].done.index for rank_work in work}

@@ -127,7 +127,6 @@ class Findings:
             )
 
     def _check_waiting(self, update: Update, decider: Decider) -> Iterator[Remark]:
-        """Yield a warning for each frequent and costly cause for which ranks waited in this iteration."""
         for remedy, cause in self._count_waits(update, decider).items():
             self._iterations_by_remedy[remedy] += 1
             may_be_slow_machine = cause in (_COSTLY, _UNEXPLAINED)

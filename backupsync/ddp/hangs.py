@@ -279,7 +279,6 @@ class HangDetector:
         return {rank: state.counts for rank, state in enumerate(self._ranks) if state.counts}
 
     def _find_missing(self, positions: Positions, waiting: Positions) -> Verdict:
-        """Return the ranks that the `waiting` ranks wait for, with the cause."""
         # Late ranks come first, as a silent one may only have lost its connection to the aggregator.
         if late := find_late_ranks(positions, waiting):
             return late

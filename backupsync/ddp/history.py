@@ -70,7 +70,6 @@ class RankHistory:
     """The recent timings of one rank of a DDP job, and the evidence that its machine is slow."""
 
     last: Done | None = None
-    """The rank's report of its latest forward and backward pass; None before the first."""
     ratios: deque[float] = field(default_factory=lambda: deque(maxlen=_MEDIAN_OF))
     """The rank's backward time divided by its forward time, in its last few passes that were not skipped."""
     skip_seconds: deque[float] = field(default_factory=lambda: _zeros(_MEDIAN_OF))
@@ -144,8 +143,6 @@ class _Cost(NamedTuple):
 
 
 class _LongestBackward(NamedTuple):
-    """The longest backward pass that any rank has computed."""
-
     seconds: float
     size: int
     """The number of elements in its input, by which its time is scaled to other inputs."""

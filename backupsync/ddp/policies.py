@@ -216,7 +216,6 @@ class IterationTime(Policy):
         return skips
 
     def _latest_tolerated(self, worker_times: list[float]) -> float:
-        """Return the latest time at which a rank may finish without having to skip."""
         required = self.workers - self.backups
         return sorted(worker_times)[required - 1] + self.part_of_iteration(TOLERANCE)
 

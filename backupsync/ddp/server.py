@@ -238,7 +238,6 @@ class RankServer:
 
     @property
     def _iteration_seconds(self) -> float:
-        """The median time of the recent iterations since the ranks last started; 0 before the first."""
         return median(self._decider.history.seconds or [0.0])
 
     def _command(self, route: bytes) -> None:

@@ -161,7 +161,6 @@ class Timeline:
         return skipped_examples / self._examples
 
     def _stage_seconds(self, rank: int, skipped: Collection[int], lost_overlap: float) -> list[float]:
-        """Return a rank's time in each stage if it skips the positions `skipped`."""
         seconds = [stage.seconds[rank] for stage in self.stages]
         for index, pass_ in enumerate(self.work[rank].passes):
             if index in skipped and pass_.avoidable:

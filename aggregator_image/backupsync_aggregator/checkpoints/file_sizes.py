@@ -103,7 +103,6 @@ def _description_bytes(name: str) -> int:
 
 
 def _weights(spec: JobSpec, schema: Schema) -> Iterator[_Tensor]:
-    """Yield the name and the size in bytes of each tensor in a checkpoint, apart from the optimizer's."""
     for entry in schema.entries:
         yield _Tensor(state_key(entry), _state_bytes(entry))
     if spec.training.ema_decay is not None:

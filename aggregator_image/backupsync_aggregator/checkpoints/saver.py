@@ -68,8 +68,6 @@ class SaveHooks(NamedTuple):
 
 
 class _RunningWrite(NamedTuple):
-    """A checkpoint that is being written in the background."""
-
     iteration: int
     began: float
     write: BackgroundWrite[float]

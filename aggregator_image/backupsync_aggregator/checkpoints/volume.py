@@ -182,7 +182,6 @@ class Volume:
 
 
 def _disk_space(path: Path) -> tuple[int, int]:
-    """Return the size of the file system at `path`, and its free bytes."""
     try:
         usage = shutil.disk_usage(path)
     except OSError:

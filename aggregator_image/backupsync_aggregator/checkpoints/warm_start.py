@@ -259,7 +259,6 @@ def _choice(place: Path, candidates: list[Path]) -> str:
 
 
 def _other_files(names: list[str]) -> str:
-    """Return a hint that suggests the weight files among `names`, or ""."""
     weight_files = [name for name in names if name.endswith(_WEIGHT_SUFFIXES)]
     return f"name one of its files, such as {', '.join(weight_files[:3])}" if weight_files else ""
 

@@ -23,7 +23,6 @@ class Clock:
     def __init__(self, started: float | None = None) -> None:
         wall = time.time()
         self.started = wall if started is None else min(started, wall)
-        """Unix time of the job's first start."""
         self._offset = (wall - self.started) - time.monotonic()
 
     def now(self) -> float:

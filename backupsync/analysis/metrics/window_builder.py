@@ -106,7 +106,6 @@ class WindowBuilder:
             tally.add(sample, line)
 
     def _arrival(self, line: Gradient) -> None:
-        """Record a gradient's arrival time under its place in the order of arrival, if that is known."""
         if line.outcome == Outcome.ACCEPTED and line.place is not None:
             self._add_arrival(line.place + 1, line.arrival_seconds)
         elif line.reason == Reason.LATE and line.iteration in self._arrived:

@@ -46,9 +46,7 @@ class MemberWindow(Struct, frozen=True, kw_only=True):
     cpu_ratio: float | None = None
     """The worker's CPU time divided by its step time. It may exceed 1 with several threads."""
     run_queue_ratio: float | None = None
-    """The time for which its threads waited for a CPU, divided by its step time."""
     throttled_ratio: float | None = None
-    """The time for which the worker was throttled by its CPU limit (CFS quota), divided by its step time."""
     extra_busy_threads: int | None = None
     """How many more busy threads it has than a typical worker; None if there are none."""
 

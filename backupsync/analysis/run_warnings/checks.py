@@ -74,7 +74,6 @@ class RunContext(Struct, frozen=True, kw_only=True):
     """Whether the job allows `adaptiveWait`, and has left it unset."""
     allows_shards: bool = True
     needs_mirrors: bool = True
-    """Whether advice to add shards must also recommend `mirrorShards`."""
     full_updates_remedy: str = "set aggregation.belowQuorum.policy: Wait"
     """The advice on which `belowQuorum.policy` keeps updates full while workers are missing."""
 
@@ -114,7 +113,6 @@ def reported_elsewhere(counters: RunCounters, context: RunContext) -> Iterator[R
 
 
 def _describe_skipped(counters: RunCounters, context: RunContext) -> str:
-    """Say how many mini-batches the program has skipped, if any, ending in "the first time, "."""
     count = counters.skipped_batches
     if not count:
         return ""

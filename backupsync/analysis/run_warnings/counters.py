@@ -135,7 +135,6 @@ class RunCounters(Struct, kw_only=True, omit_defaults=True):
     lost_evaluation: int | None = None
     """The iteration of the latest evaluation if that lost its worker. A repeat of it counts in its place."""
     unsaved: int = 0
-    """Checkpoints that could not be written."""
     unsaved_last: str = ""
     noticed: dict[reasons.Reason, tuple[str, str]] = {}
     """The fact and the remedy of each reason's `Noticed` line."""

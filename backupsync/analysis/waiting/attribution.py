@@ -156,7 +156,6 @@ class WaitAnalyzer:
             yield self._delay(iteration, cause, rank, waiting_seconds * seconds / total_excess)
 
     def _delay(self, iteration: _Iteration, cause: str, rank: int, seconds: float) -> Delay:
-        """Build the record of `seconds` of waiting for a rank, with the details that suit its cause."""
         if cause == "batches" and rank != self._largest:
             return Delay(cause=cause, seconds=seconds)
         delay = Delay(cause=cause, seconds=seconds, rank=rank, node=self.nodes.get(rank, ""))

@@ -68,7 +68,6 @@ def causes_of(own: Step, usual: Step, slowness: Slowness, exponent: float) -> It
 
 
 def _max_input_seconds(own: Step, usual: Step, exponent: float, noise_seconds: float) -> float:
-    """Return the most seconds of a late rank's extra compute time that its larger input can explain."""
     size = own.size / own.batch_size  # a larger batch that balancing has assigned is not uneven
     is_larger = usual.size > 0 and size > _LARGER_INPUT * usual.size
     has_compiled = own.compilations > usual.compilations  # compiling for a new shape is no cost of the size

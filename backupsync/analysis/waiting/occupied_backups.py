@@ -41,7 +41,6 @@ def avoidable_waits(
 
 
 def _shortest_duration(arrivals: Arrivals, arrival_seconds: Iterable[float]) -> float:
-    """Return the seconds that an iteration would take if its gradients arrived at `arrival_seconds`."""
     ordered = sorted(arrival_seconds)
     accepted = len(arrivals.seconds)
     # With `adaptiveWait`, any count from N on may give the least time per gradient.

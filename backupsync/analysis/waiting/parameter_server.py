@@ -192,7 +192,6 @@ class GradientWaits:
         return self.aggregator_is_slow or self._writing_seconds > 0
 
     def _late_start(self, steps: dict[int, Step]) -> Delay | None:
-        """Return by how much an update was delayed because the last worker started its step late."""
         last = self._accepted[-1]
         if last.rank not in self._occupied or self._is_aggregator_late:
             return None
@@ -295,7 +294,6 @@ def _step(line: Gradient) -> Step:
 def _evaluation_pause_seconds(
     evaluation: Evaluation | None, update: Iteration, accepted: Sequence[Gradient]
 ) -> float:
-    """Return the seconds by which an evaluation that ended in this iteration has delayed its update."""
     if evaluation is None or not accepted:
         return 0.0
     last = accepted[-1]

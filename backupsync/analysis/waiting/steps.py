@@ -29,7 +29,6 @@ class Step(NamedTuple):
     gc: float = 0.0
     other: float = 0.0
     push: float = 0.0
-    """The time for exchanging tensors with a parameter server."""
     skipped: float = 0.0
     """The part of the step for which nobody waited, such as a skipped pass or a dropped gradient."""
     size: float = 0.0
@@ -37,7 +36,6 @@ class Step(NamedTuple):
     contention: float = 0.0
     """The seconds that the worker's threads waited for a CPU, during any phase of the step."""
     throttling: float = 0.0
-    """The seconds for which the worker was throttled by its CPU limit, during any phase of the step."""
     system: float = 0.0
     """The worker's CPU seconds in the kernel during the step, if it computes on the CPU."""
     line: str = ""
@@ -53,7 +51,6 @@ class Step(NamedTuple):
     worker_start: float = 0.0
     """The seconds spent starting the DataLoader's worker processes, which are part of `loader_start`."""
     compilations: int = 0
-    """How many graphs the rank compiled with `torch.compile` in this iteration."""
     hooks: int = 0
     modules: int = 0
     """The number of modules in the rank's model. `hooks` is the number of its hooks."""

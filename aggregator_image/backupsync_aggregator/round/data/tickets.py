@@ -37,7 +37,6 @@ class GivenUp(NamedTuple):
     """The tickets that no worker could finish within `maxRequeues` retries, or that were malformed."""
     not_finite: tuple[int, ...] = ()
     declined: tuple[int, ...] = ()
-    """The tickets for which the program's `loss` returned None."""
 
 
 class TicketAllocator:
@@ -57,7 +56,6 @@ class TicketAllocator:
         """The job's total mini-batches, if it has `epochs` of a known length. For a stream with `examples`,
         it rises as needed."""
         self.requeues = requeues
-        """Whether a mini-batch whose gradient came too late is computed again, instead of being discarded."""
         self._returned = sorted(returned)
         self._max_requeues = max_requeues
         self._failure_counts: dict[int, int] = {}

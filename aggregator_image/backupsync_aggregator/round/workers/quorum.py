@@ -20,9 +20,7 @@ class Quorum:
         self._policy = spec.below_quorum
         self._async = spec.mode is Mode.ASYNC
         self.workers = workers
-        """N, the number of gradients that an update averages, as it is currently in force."""
         self.backups = backups
-        """b, the number of backup workers, as it is currently in force."""
         self._desired_workers = workers
         self._desired_backups = backups
         self.shrunk: int | None = None

@@ -78,8 +78,6 @@ def choose(state: State) -> WorkerState | None:
 
 
 class _Choice:
-    """Compares the workers as evaluators, at one moment."""
-
     def __init__(self, state: State) -> None:
         self._state = state
         self._evaluations = state.evaluations

@@ -54,7 +54,6 @@ class Share(NamedTuple):
 
     pieces: Pieces
     batches: tuple[Batch, ...]
-    """The examples of the worker's gradient, grouped into the batches that it loads and accumulates."""
 
     @property
     def ticket(self) -> int:
