@@ -124,7 +124,7 @@ class ShardedJob:
         self.on_service = lambda _: None
         self.epoch, self._starts, self.service = 0, Counter(), None
         self.network.on_sent = lambda _, message: isinstance(message, GradientChunk) and self.network.pause()
-        self._patches.setattr(service, "ControlServer", lambda *_: SimpleNamespace(close=lambda: None))
+        self._patches.setattr(service, "control_server_of", lambda *_: SimpleNamespace(close=lambda: None))
         self._patches.setattr(main, "Service", self._create_service)
         self._patches.setattr(shard_main, "ShardServer", self._create_server)
 

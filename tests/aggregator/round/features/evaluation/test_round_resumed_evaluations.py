@@ -21,7 +21,7 @@ def job_of(backups=0, origin=None, **training):
 
 def resume(job, **training):
     """Return the job that continues from a checkpoint written now. No worker has joined it."""
-    saved = job.round
+    saved = job.round.saved()
     origin = Origin(
         saved.iteration,
         saved.examples,
