@@ -10,7 +10,6 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
 from msgspec import structs
 
 from backupsync.planner.lifecycle.state.descriptions import MESSAGE_LIMIT
@@ -120,6 +119,8 @@ class _Entry:
 
     def check_state(self) -> None:
         """Check, at most once a second, whether the process is stopped, as by SIGSTOP."""
+        import psutil  # noqa: PLC0415 -- the extra `cluster` lacks it
+
         if time.monotonic() - self._checked_at < _CHECK_SECONDS:
             return
         self._checked_at = time.monotonic()
