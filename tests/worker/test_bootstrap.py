@@ -58,6 +58,12 @@ class Image:
         return Path(subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip())
 
 
+def test_an_aggregator_that_imports_the_program_has_the_workers_dependencies():
+    pyproject = ROOT / "pyproject.toml"
+    worker = installer_wheels.requirements_of(pyproject, "worker")
+    assert set(worker) <= set(installer_wheels.requirements_of(pyproject, "aggregator"))
+
+
 @pytest.fixture(scope="module")
 def installer(tmp_path_factory):
     """What the operator's image holds, for this Python only."""
