@@ -18,8 +18,7 @@ from backupsync_operator.controller.garbage_collector import GarbageCollector
 from backupsync_operator.controller.informers import Informers
 from backupsync_operator.controller.job_secret_keys import operator_key
 from backupsync_operator.controller.reconciler import Reconciler
-from backupsync_operator.controller.suspected_nodes import NodeAnnotator
-from backupsync_operator.controller.suspicion_store import SuspicionStore
+from backupsync_operator.controller.suspected_nodes import NodeAnnotator, SuspicionStore
 from backupsync_operator.controller.workqueue import ReconcileWorkers, WorkQueue, cancel_all
 from backupsync_operator.k8s.api import (
     Api,

@@ -13,7 +13,7 @@ from msgspec import Struct, structs, to_builtins
 from backupsync import reasons
 from backupsync.analysis.waiting.parameter_server import with_nodes
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.state.straggler_status import applied_rule, straggler_ranks
+from backupsync.planner.lifecycle.state.descriptions import applied_rule, straggler_ranks
 from backupsync.planner.lifecycle.types import JobCondition, JobStatus, RankHistory, Replica, ReplicaId
 from backupsync.planner.stragglers import WorkerHealth
 from backupsync.protocol.control_api import ShardStatus

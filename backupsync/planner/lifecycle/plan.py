@@ -23,15 +23,14 @@ from backupsync.planner.lifecycle.job.conditions import forward_warnings, refres
 from backupsync.planner.lifecycle.job.job_key import handle_lockout, observe_key
 from backupsync.planner.lifecycle.job.job_time import record_time
 from backupsync.planner.lifecycle.kinds.job_kinds import job_kind
-from backupsync.planner.lifecycle.moves.relocation import release_placeholder
+from backupsync.planner.lifecycle.moves.aggregator_move import release_placeholder
 from backupsync.planner.lifecycle.moves.straggler_remediation import durable_history
 from backupsync.planner.lifecycle.moves.straggler_rule import choose_rule, time_pod_start
 from backupsync.planner.lifecycle.roles.aggregator import silence_reported_at
 from backupsync.planner.lifecycle.roles.server_memory import check_server_memory
 from backupsync.planner.lifecycle.roles.sharding.default_shard_restart import apply_given_up_shards
 from backupsync.planner.lifecycle.roles.sharding.shard_nodes import shards_created_at
-from backupsync.planner.lifecycle.roles.sharding.shard_redundancy import report_takeovers
-from backupsync.planner.lifecycle.roles.sharding.shard_silence import report_silence
+from backupsync.planner.lifecycle.roles.sharding.shard_redundancy import report_silence, report_takeovers
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, StartTimer
 from backupsync.planner.lifecycle.types.time_account import TimeAccount

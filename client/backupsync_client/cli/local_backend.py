@@ -14,7 +14,7 @@ from rich.table import Table
 from backupsync.errors import BackupSyncError
 from backupsync.planner.kube import names
 from backupsync.planner.kube.job_status import job_time, remaining_seconds
-from backupsync.planner.lifecycle.state.straggler_status import applied_rule
+from backupsync.planner.lifecycle.state.descriptions import applied_rule
 from backupsync.planner.lifecycle.types import ReplicaId, Role
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats
 from backupsync.runtime.file_status import exists, names_in

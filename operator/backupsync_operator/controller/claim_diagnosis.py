@@ -1,10 +1,11 @@
-"""Explains from its events why a claim has no volume, and gives the remedy.
+"""Explains from events why a pod waits for a claim or a ConfigMap, and gives the remedy.
 
-The operator may not read StorageClasses or CSI drivers. `job` is always the object as the user wrote it, with
-its short forms.
+The operator may not read StorageClasses, CSI drivers or ConfigMaps. Kubernetes retries by itself, so the job
+continues once the object exists. `job` and `spec` are always as the user wrote them, with their short forms.
 """
 
 import re
+import shlex
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -13,7 +14,7 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.lifecycle.roles.pending_pods import SETTLING_SECONDS
-from backupsync.planner.lifecycle.types import Replica
+from backupsync.planner.lifecycle.types import Replica, Role
 from backupsync.spec.pods import value_at
 from backupsync_operator.k8s.api import Object
 from backupsync_operator.k8s.claim_observer import ABOUT_BINDING, PendingClaim
@@ -38,6 +39,10 @@ _ANY_CLASS: Final = "a class from `kubectl get storageclass`"
 _SHARED_CLASS: Final = (
     "a class for shared files (standard-rwx on GKE, azurefile-csi on AKS, one for EFS on EKS)"
 )
+_NO_CONFIG_MAP: Final = re.compile(
+    r'for volume "(?P<volume>[^"]+)" : .*configmap "(?P<name>[^"]+)" not found'
+)
+"""Matches the kubelet's message in a pod's FailedMount event if a volume's ConfigMap does not exist."""
 
 
 class Diagnosis(NamedTuple):
@@ -176,3 +181,31 @@ def _has_short_form(job: Object) -> bool:
 
 def _has_default(job: Object) -> bool:
     return value_at(job, "status", "defaults", "checkpoint.storage") is not None and not _has_short_form(job)
+
+
+def explain_config_map(replica: Replica, spec: Object, namespace: str) -> Replica:
+    """If the pod waits for a missing ConfigMap, add its field and the remedy to the replica's message."""
+    missing = _NO_CONFIG_MAP.search(replica.message) if replica.reason == reasons.FAILED_MOUNT else None
+    if missing is None:
+        return replica
+    field = _config_map_field(spec, replica.id.role, missing["volume"], missing["name"])
+    if not field:  # the operator has added this volume
+        return replica
+    command = f"kubectl create configmap {shlex.quote(missing['name'])} -n {namespace} --from-file=PATH"
+    message = (
+        f'configmap "{missing["name"]}" not found, but {field} needs it; create it with `{command}`, and the '
+        "job continues"
+    )
+    return structs.replace(replica, message=message)
+
+
+def _config_map_field(spec: Object, role: Role, volume: str, config_map: str) -> str:
+    """Return the field that gave a role this ConfigMap volume; empty if the operator added it."""
+    if value_at(spec, "program", "configMap") == config_map:
+        return "spec.program.configMap"
+    sources = ("shard", "aggregator") if role == "shard" else (role,)  # a shard inherits volumes
+    for source in sources:
+        volumes = value_at(spec, source, "template", "spec", "volumes") or ()
+        if any(value_at(entry, "name") == volume for entry in volumes):
+            return f"the volume {volume} in spec.{source}.template"
+    return ""

@@ -253,3 +253,24 @@ async def _gather_errors(*steps: Coroutine[None, None, None]) -> list[ApiError]:
         elif failure is not None:
             raise failure
     return failures
+
+
+async def protect_workers(api: Api, store: InformerCache, record: JobRecord, context: JobContext) -> None:
+    """Add the do-not-disrupt annotation to the workers that were created without it."""
+    defaults = context.kind.worker_annotations(context.status)
+    if not (defaults and context.job.spec.program.saves_on_sigterm and context.status.active):
+        return
+    for name, pod in store.owned(PODS, record.key, record.uid).items():
+        replica = names.replica_named(name)
+        present = pod["metadata"].get("annotations") or {}
+        missing = {key: value for key, value in defaults.items() if key not in present}
+        if not missing or replica is None or replica.role != "worker":
+            continue
+        try:
+            patch = {"metadata": {"annotations": missing}}
+            store.put_patched(PODS, await api.patch(PODS, record.key.namespace, name, patch))
+        except NotFound:
+            continue
+        except Invalid as error:  # a Role that the user maintains may not allow it
+            _log.info("job %s: cannot annotate %s: %s", record.key, name, error)
+            return

@@ -18,7 +18,7 @@ from backupsync.planner.stragglers import Samples
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.protocol.launch_config import control_token
 from backupsync.spec import BackupSyncJob
-from backupsync_operator.controller import claim_diagnosis, missing_objects
+from backupsync_operator.controller import claim_diagnosis
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers, PollTarget
 from backupsync_operator.controller.checkpoint_claims import deletion_message, has_shared_storage
 from backupsync_operator.controller.job_secret_keys import job_key, job_key_id
@@ -26,8 +26,7 @@ from backupsync_operator.controller.job_spec import job_context
 from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.controller.placeholders import Placeholders
 from backupsync_operator.controller.resumed_jobs import resume_advice
-from backupsync_operator.controller.suspected_nodes import suspects
-from backupsync_operator.controller.suspicion_store import SuspicionStore
+from backupsync_operator.controller.suspected_nodes import SuspicionStore, suspects
 from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import Api
 from backupsync_operator.k8s.informer_cache import InformerCache, Object, owned_by
@@ -154,7 +153,7 @@ class JobObserver:
         pods = self._cache.owned(PODS, record.key, record.uid)
         await record.pod_events.refresh(self._api, observed.replicas, pods, self._clock())
         replicas = tuple(
-            missing_objects.explain_config_map(replica, spec, record.key.namespace)
+            claim_diagnosis.explain_config_map(replica, spec, record.key.namespace)
             for replica in map(record.pod_events.explained, observed.replicas)
         )
         return structs.replace(observed, replicas=replicas)

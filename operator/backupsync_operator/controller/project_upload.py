@@ -14,8 +14,8 @@ from backupsync.planner.lifecycle.roles.pending_pods import TRANSIENT_REASONS
 from backupsync.planner.lifecycle.types import ReplicaId
 from backupsync_operator import render
 from backupsync_operator.controller import checkpoint_claims, claim_diagnosis
+from backupsync_operator.controller.checkpoint_claims import ClaimUpdater
 from backupsync_operator.controller.child_objects import ChildObjects, rejection
-from backupsync_operator.controller.claim_updates import ClaimUpdater
 from backupsync_operator.controller.executor import MAX_BACKOFF_SECONDS, SHORT_BACKOFF_SECONDS
 from backupsync_operator.controller.resumed_jobs import check_claim_exists
 from backupsync_operator.k8s import pod_observer

@@ -41,24 +41,24 @@ from backupsync.spec.retired import is_retired
 from backupsync_operator.clock import loop_time
 from backupsync_operator.controller import retired_jobs, suspected_nodes
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers
+from backupsync_operator.controller.checkpoint_claims import ClaimUpdater
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.claim_permissions import permission_conflicts
-from backupsync_operator.controller.claim_updates import ClaimUpdater
-from backupsync_operator.controller.eviction_protection import protect_workers
-from backupsync_operator.controller.executor import Executor
+from backupsync_operator.controller.executor import Executor, protect_workers
 from backupsync_operator.controller.job_spec import (
     InvalidSpec,
     job_context,
     job_of,
     resolve_shards,
+    start_record,
+    without_given_up_default,
     written_job,
 )
 from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.controller.observer import JobObserver, Observation
 from backupsync_operator.controller.placeholders import Placeholders
 from backupsync_operator.controller.project_upload import ProjectUploads
-from backupsync_operator.controller.start_record import start_record, without_given_up_default
-from backupsync_operator.controller.suspicion_store import SuspicionStore
+from backupsync_operator.controller.suspected_nodes import SuspicionStore
 from backupsync_operator.k8s import event_recorder, pod_observer
 from backupsync_operator.k8s.api import Api, NotFound
 from backupsync_operator.k8s.event_recorder import EventRecorder

@@ -31,8 +31,14 @@ from backupsync_operator.k8s.event_recorder import EventRecorder
 from backupsync_operator.k8s.informer_cache import InformerCache, Object, owned_by
 from backupsync_operator.k8s.kinds import FLAVORS, POD_PRIORITIES, PODS, PRIORITIES, WORKLOADS, Kind
 from backupsync_operator.kueue import admission
-from backupsync_operator.kueue.admission import Admission, JobQueueState, decide, effective_queue, has_quota
-from backupsync_operator.kueue.pods_ready import needed_pods_run
+from backupsync_operator.kueue.admission import (
+    Admission,
+    JobQueueState,
+    decide,
+    effective_queue,
+    has_quota,
+    needed_pods_run,
+)
 from backupsync_operator.kueue.topology import TopologyCheck
 from backupsync_operator.kueue.workload import (
     DIGEST_ANNOTATION,

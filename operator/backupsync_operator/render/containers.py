@@ -29,9 +29,8 @@ from backupsync.spec.pods import GPU_RESOURCES, value_at
 from backupsync.spec.quantities import parse_quantity
 from backupsync.spec.resume import describe_source
 from backupsync.spec.training import OptimizerSpec, steps_elementwise
-from backupsync_operator.render import installer, project
-from backupsync_operator.render.context import JobContext
-from backupsync_operator.render.grace_periods import pod_grace_periods
+from backupsync_operator.render import project
+from backupsync_operator.render.context import JobContext, pod_grace_periods
 from backupsync_operator.render.objects import ports_of, wire_port
 
 _MODULES: Final = {
@@ -75,7 +74,7 @@ def environment(
     else:
         launched = to_environment(_aggregator(context, replica, threads))
     if context.runs_program(replica.role):
-        launched |= {HASH_SEED_VARIABLE: HASH_SEED} | installer.variables(context)
+        launched |= {HASH_SEED_VARIABLE: HASH_SEED} | project.installer_variables(context)
     variables: list[dict[str, Any]] = [
         {"name": NODE_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
     ]
@@ -302,7 +301,7 @@ def complete_container(
 
 def _command(context: JobContext, role: Role) -> list[str]:
     if context.runs_program(role) and context.job.spec.installs_packages:
-        return [*installer.COMMAND]
+        return [*project.INSTALL_COMMAND]
     # -P keeps a user's file such as `statistics.py` from shadowing a standard module.
     return ["python3", "-P", "-m", _MODULES[role]]
 
@@ -332,7 +331,7 @@ def init_containers(context: JobContext, role: Role, pod_spec: dict[str, Any]) -
         return []
     main = next(c for c in pod_spec["containers"] if c.get("name") == role)
     user = {key: value for key, value in main["securityContext"].items() if key.startswith("runAs")}
-    installing = installer.init_container(context, main, _security(context, user, pod_spec))
+    installing = project.installer_container(context, main, _security(context, user, pod_spec))
     unpacking = project.init_containers(context, role, main, installing)
     return [installing, *unpacking] if context.job.spec.installs_packages else unpacking
 

@@ -1,5 +1,6 @@
-"""The inputs for rendering a job's objects, and their shared metadata."""
+"""The inputs for rendering a job's objects, their shared metadata, and their pods' grace periods."""
 
+import math
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -17,9 +18,10 @@ from backupsync.planner.kube.checkpoint_storage import (
     writes_checkpoints,
 )
 from backupsync.planner.kube.shared_claims import UserVolume
-from backupsync.planner.kube.template_validation import fields_of
+from backupsync.planner.kube.template_validation import fields_of, pod_spec_of
 from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
 from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.protocol.launch_config import PodGracePeriods
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import API_VERSION, DEFAULT_LABEL_PREFIX, KIND
 from backupsync_operator.k8s.nodes import Taints
@@ -39,6 +41,11 @@ _NOT_COPIED = (
 """Prefixes of the labels and annotations that pods must not inherit, such as a queue label that would gate
 each pod, Argo CD's tracking, or a copy of the whole manifest.
 """
+_GRACE_SECONDS = {"worker": 30, "aggregator": 60, "shard": 60}
+"""In this time an aggregator saves a checkpoint, and a shard hands over its part."""
+_GRACE_FIELD = "terminationGracePeriodSeconds"
+_KUBERNETES_GRACE_SECONDS = 30
+"""What a pod gets if its template sets the field to null."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -187,3 +194,24 @@ def unknown_metadata(metadata: dict[str, Any]) -> dict[str, Any]:
 
 def _copied(metadata: dict[str, str]) -> dict[str, str]:
     return {key: value for key, value in metadata.items() if not key.startswith(_NOT_COPIED)}
+
+
+def default_grace_seconds(context: JobContext, role: Role) -> int:
+    """Return the default `terminationGracePeriodSeconds` for a role's pods."""
+    needed = math.ceil(context.job.spec.run_policy.suspend_grace_seconds)
+    saves = role == "shard" or (role == "worker" and context.job.spec.is_ddp)
+    return max(_GRACE_SECONDS[role], needed if saves else 0)
+
+
+def pod_grace_periods(context: JobContext) -> PodGracePeriods:
+    """Return the grace periods that the aggregator compares with the time that a checkpoint takes."""
+    return PodGracePeriods(
+        aggregator=_grace_seconds(context, "aggregator"),
+        shard=_grace_seconds(context, "shard") if context.shards else None,
+        shard_from_template=_GRACE_FIELD in pod_spec_of(context.job, "shard"),
+    )
+
+
+def _grace_seconds(context: JobContext, role: Role) -> float:
+    seconds = pod_spec_of(context.job, role).get(_GRACE_FIELD, default_grace_seconds(context, role))
+    return seconds if isinstance(seconds, int | float) else _KUBERNETES_GRACE_SECONDS

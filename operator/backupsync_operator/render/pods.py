@@ -29,8 +29,7 @@ from backupsync_operator.render.containers import (
     threads_of,
     volumes,
 )
-from backupsync_operator.render.context import JobContext, unknown_metadata
-from backupsync_operator.render.grace_periods import default_grace_seconds
+from backupsync_operator.render.context import JobContext, default_grace_seconds, unknown_metadata
 from backupsync_operator.render.pod_defaults import (
     apply_defaults,
     apply_runtime_class,

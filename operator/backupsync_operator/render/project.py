@@ -1,5 +1,6 @@
-"""Renders the volumes, the init container and the pod through which the program's files reach a job."""
+"""Renders the volumes, init containers and pod through which BackupSync and the program reach a job."""
 
+import json
 from typing import Any, Final
 
 from backupsync.planner.kube import names
@@ -17,6 +18,12 @@ _ARCHIVE = "backupsync-archive"
 _ARCHIVE_MOUNT: Final = {"name": _ARCHIVE, "mountPath": names.ARCHIVE_DIRECTORY}
 _CLAIM_SIZE: Final = "1Gi"
 _UPLOAD_RESOURCES: Final = {"cpu": "500m", "memory": "256Mi"}
+INSTALLER_CONTAINER: Final = "backupsync-installer"
+_WHEELS: Final = "/opt/backupsync/installer"
+"""Where the operator's image holds the wheels and `bootstrap.py`."""
+_COPY: Final = "import shutil, sys; shutil.copytree(*sys.argv[1:], dirs_exist_ok=True)"
+_RESOURCES: Final = ("cpu", "memory", "ephemeral-storage")
+INSTALL_COMMAND: Final = ("python3", f"{names.INSTALLER_DIRECTORY}/bootstrap.py")
 
 
 def runs_upload(context: JobContext) -> bool:
@@ -147,3 +154,35 @@ def upload_pod(context: JobContext, aggregator: Object) -> Object:
 def _mount(container: Object, path: str) -> Object:
     mounts: list[Object] = container["volumeMounts"]
     return next(mount for mount in mounts if mount.get("mountPath") == path)
+
+
+def installer_variables(context: JobContext) -> dict[str, str]:
+    """Return the environment variables that tell a pod's installer which requirements to install."""
+    requirements = context.job.spec.program.requirements
+    return {"BACKUPSYNC_REQUIREMENTS": json.dumps(requirements)} if requirements else {}
+
+
+def resources_without_devices(container: dict[str, Any]) -> dict[str, Any]:
+    """Return a container's requests and limits of CPU, memory and ephemeral storage."""
+    given = container.get("resources") or {}
+    return {
+        kind: {name: amount for name, amount in given[kind].items() if name in _RESOURCES}
+        for kind in ("requests", "limits")
+        if given.get(kind)
+    }
+
+
+def installer_container(
+    context: JobContext, main: dict[str, Any], security: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the init container that copies BackupSync's wheels and installer script into a pod."""
+    return {
+        "name": INSTALLER_CONTAINER,
+        "image": context.images.installer,
+        "imagePullPolicy": context.pull_policy,
+        "command": ["python3", "-c", _COPY, _WHEELS, names.INSTALLER_DIRECTORY],
+        # With these, a ResourceQuota accepts it, and neither the pod's requests nor its QoS class change.
+        "resources": resources_without_devices(main),
+        "securityContext": security,
+        "volumeMounts": [m for m in main["volumeMounts"] if m["mountPath"] == names.SCRATCH_DIRECTORY],
+    }

@@ -15,7 +15,7 @@ from backupsync.planner.kube.template_validation import container_of, pod_spec_o
 from backupsync.planner.lifecycle.types import Role
 from backupsync.spec.pods import value_at
 from backupsync_operator.render.context import JobContext
-from backupsync_operator.render.installer import resources_without_devices
+from backupsync_operator.render.project import resources_without_devices
 
 Object = dict[str, Any]
 

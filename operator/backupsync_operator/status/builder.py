@@ -18,8 +18,7 @@ from backupsync.planner.kube.job_status import (
     with_stalled,
 )
 from backupsync.planner.kube.template_validation import TEMPLATE_REASONS, template_warnings
-from backupsync.planner.lifecycle.state.descriptions import truncate_middle
-from backupsync.planner.lifecycle.state.straggler_status import straggler_ranks
+from backupsync.planner.lifecycle.state.descriptions import straggler_ranks, truncate_middle
 from backupsync.planner.lifecycle.types import JobCondition, JobStatus, Replica
 from backupsync.planner.stragglers import WorkerHealth
 from backupsync.reasons import Remark

@@ -14,7 +14,7 @@ from backupsync import reasons
 from backupsync.analysis.waiting.time_shares import PARTS
 from backupsync.analysis.waiting.totals import TimeBreakdown
 from backupsync.planner.kube.job_status import job_time, live_shards
-from backupsync.planner.lifecycle.state.straggler_status import applied_rule, straggler_ranks
+from backupsync.planner.lifecycle.state.descriptions import applied_rule, straggler_ranks
 from backupsync.planner.lifecycle.types import JobCondition, JobStatus, Observed, Plan, Role
 from backupsync.planner.stragglers import remaining_budget
 from backupsync.protocol.status_fields import AppliedRule, JobTime

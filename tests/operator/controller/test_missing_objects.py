@@ -6,7 +6,7 @@ import pytest
 from message_facts import mentions
 
 from backupsync.planner.lifecycle.types import Replica, ReplicaId
-from backupsync_operator.controller.missing_objects import explain_config_map
+from backupsync_operator.controller.claim_diagnosis import explain_config_map
 from backupsync_operator.k8s.pod_observer import EVENT_READ_SECONDS, PodEvents
 
 NO_CONFIG_MAP = 'MountVolume.SetUp failed for volume "code" : configmap "my-code" not found'

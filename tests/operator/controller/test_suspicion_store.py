@@ -22,7 +22,7 @@ from backupsync.planner.kube.suspicions import (
 )
 from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.planner.stragglers.remediation_history import with_suspicion
-from backupsync_operator.controller.suspicion_store import SuspicionStore
+from backupsync_operator.controller.suspected_nodes import SuspicionStore
 from backupsync_operator.k8s.api import Api
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.k8s.leader_election import LeaderElector

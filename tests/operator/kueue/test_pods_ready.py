@@ -9,7 +9,7 @@ from msgspec import structs
 
 from backupsync.planner.lifecycle.types import JobStatus, Replica, ReplicaId, Role
 from backupsync.protocol.control_api import AggregatorStatus
-from backupsync_operator.kueue.pods_ready import needed_pods_run
+from backupsync_operator.kueue.admission import needed_pods_run
 
 from ..fake_kueue import TIME
 

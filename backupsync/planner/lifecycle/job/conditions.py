@@ -18,8 +18,10 @@ from backupsync.planner.lifecycle.roles.pending_pods import (
     may_be_rejected,
 )
 from backupsync.planner.lifecycle.roles.sharding.shard_nodes import describe_shard_wait
-from backupsync.planner.lifecycle.roles.sharding.shard_redundancy import set_shards_redundant
-from backupsync.planner.lifecycle.roles.sharding.shard_silence import describe_silence
+from backupsync.planner.lifecycle.roles.sharding.shard_redundancy import (
+    describe_silence,
+    set_shards_redundant,
+)
 from backupsync.planner.lifecycle.state.backoff import RESET_RULE
 from backupsync.planner.lifecycle.state.descriptions import on_node
 from backupsync.planner.lifecycle.state.plan_builder import ConditionValue, PlanBuilder

@@ -20,16 +20,15 @@ from backupsync.planner.lifecycle.job.script_completion import ends_with_scripts
 from backupsync.planner.lifecycle.job.suspension import AGGREGATOR_SAVES, resume, suspend_if_requested
 from backupsync.planner.lifecycle.kinds.ddp import failures as ddp_failures
 from backupsync.planner.lifecycle.kinds.ddp import shutdown as ddp_shutdown
-from backupsync.planner.lifecycle.kinds.ddp.failed_saves import report_failed_saves
 from backupsync.planner.lifecycle.kinds.ddp.in_place import complete_restart
 from backupsync.planner.lifecycle.kinds.ddp.restart_refunds import refund_restarts
+from backupsync.planner.lifecycle.kinds.ddp.shutdown import report_failed_saves
 from backupsync.planner.lifecycle.moves import termination_notices
 from backupsync.planner.lifecycle.moves.ddp import stragglers as ddp_stragglers
 from backupsync.planner.lifecycle.moves.ddp.leaving_nodes import settle_move_during_restart
-from backupsync.planner.lifecycle.moves.node_drain import drain_nodes
-from backupsync.planner.lifecycle.moves.shard_following import follow_workers
-from backupsync.planner.lifecycle.moves.shard_moves import move_shards
+from backupsync.planner.lifecycle.moves.shard_moves import follow_workers, move_shards
 from backupsync.planner.lifecycle.moves.straggler_remediation import handle_stragglers
+from backupsync.planner.lifecycle.moves.termination_notices import drain_nodes
 from backupsync.planner.lifecycle.roles import aggregator, membership, pending_pods
 from backupsync.planner.lifecycle.roles.aggregator_desired_state import (
     pass_on_progress,

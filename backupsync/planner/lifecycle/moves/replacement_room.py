@@ -11,7 +11,7 @@ from backupsync import reasons
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.moves.new_pods import blocked_replica, refused_replicas
 from backupsync.planner.lifecycle.roles.membership import replace_worker
-from backupsync.planner.lifecycle.roles.recovery.edited_program import new_workers_may_fail
+from backupsync.planner.lifecycle.roles.recovery.start_failures import new_workers_may_fail
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types import MemberIntent, ReplicaId

@@ -16,7 +16,7 @@ from backupsync.planner.lifecycle.moves.replacement_room import (
 from backupsync.planner.lifecycle.moves.straggler_rule import measured_start, why_default_only_observes
 from backupsync.planner.lifecycle.roles.aggregator import briefly_silent
 from backupsync.planner.lifecycle.roles.membership import with_candidate, with_restart
-from backupsync.planner.lifecycle.roles.recovery.edited_program import (
+from backupsync.planner.lifecycle.roles.recovery.start_failures import (
     new_workers_may_fail,
     why_no_replacement,
 )

@@ -4,7 +4,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
-from backupsync.planner.lifecycle.roles.ddp.saving import why_stop_loses
+from backupsync.planner.lifecycle.roles.ddp.workers import why_stop_loses
 from backupsync.planner.lifecycle.roles.pending_pods import SLOW_REASONS
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types import Replica, RuleChoice, StartTimer

@@ -1,20 +1,33 @@
-"""What a termination notice means for the aggregator, and for the workers of a DDP job.
+"""Moves workers and the aggregator off nodes that are about to be removed, such as spot or cordoned nodes.
 
-Each notice is reported once. `node_drain` and `shard_moves` handle the replicas that can run beside their
-successors.
+A worker of a job with a parameter server keeps training until its surge replica has delivered a gradient.
+The aggregator and a DDP job's workers cannot run beside their successors, and each of their notices is
+reported once.
 """
 
 from backupsync import reasons
+from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.moves.aggregator_move import move_aggregator, why_aggregator_stays
 from backupsync.planner.lifecycle.moves.ddp.leaving_nodes import move_workers, why_workers_stay
-from backupsync.planner.lifecycle.moves.new_pods import MoveRequest, notice_text, on_terminating_node
+from backupsync.planner.lifecycle.moves.new_pods import (
+    MoveRequest,
+    back_off,
+    describe_blocked_pod,
+    exceeds_quota,
+    follow,
+    notice_text,
+    observe_pod,
+    on_terminating_node,
+)
 from backupsync.planner.lifecycle.moves.slow_aggregator import handle_slow_aggregator
 from backupsync.planner.lifecycle.roles.aggregator import durable
-from backupsync.planner.lifecycle.roles.ddp.saving import saves_on_sigterm
+from backupsync.planner.lifecycle.roles.ddp.workers import saves_on_sigterm
+from backupsync.planner.lifecycle.roles.membership import nodes_to_avoid, with_candidate
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica
-from backupsync.runtime.formatting import name_workers
+from backupsync.planner.lifecycle.types import MemberIntent, Migration, Replica
+from backupsync.planner.moves import Cause, Move, NewPod, Stage, Withdraw
+from backupsync.runtime.formatting import format_ranks, name_workers
 
 
 def evacuate_aggregator(draft: PlanBuilder) -> None:
@@ -86,3 +99,84 @@ def _describe_eviction(draft: PlanBuilder) -> str:
     if saves_on_sigterm(draft.spec, draft.status):
         return "the script saves when a worker is evicted"
     return "when the job loses a worker, it repeats the steps since the script's latest checkpoint"
+
+
+def drain_nodes(draft: PlanBuilder) -> None:
+    """Start and follow the replacements of workers whose nodes are about to be removed."""
+    if not draft.status.moves and not any(replica.notice for replica in draft.observed.replicas):
+        return
+    blocked = describe_blocked_pod(draft)
+    advanced = [_advance_migration(draft, move, blocked) for move in draft.status.moves]
+    draft.update(moves=tuple(move for move in advanced if move is not None))
+    if not blocked:
+        _start_migrations(draft)
+
+
+def _advance_migration(draft: PlanBuilder, move: Migration, blocked: str) -> Migration | None:
+    """Return a migration's new state, or None once it is over. A `blocked` pod cancels the replacement."""
+    of_rank = {m.attempt: m for m in draft.status.members if m.rank == move.rank}
+    if move.attempt not in of_rank:
+        return None
+    leaving = on_terminating_node(draft, of_rank[move.attempt].id) is not None
+    if (candidate := of_rank.get(move.successor)) is not None:
+        if move.running_since is None and (candidate.joined or draft.is_running(candidate.id)):
+            move = structs.replace(move, running_since=draft.now)
+        decision = follow(draft, _move_of(draft, move, candidate, blocked, leaving=leaving))
+        if not isinstance(decision, Withdraw):
+            return move
+        draft.replace_member(candidate)
+        message = (
+            f"the replacement {name_of(candidate.id)} is cancelled because {decision.why}; the old "
+            f"worker (attempt {move.attempt}) is kept"
+        )
+        draft.emit_event("Warning" if leaving else "Normal", reasons.MOVE_CANCELLED, message)
+    if not leaving:
+        return None
+    return structs.replace(move, successor=0, at=draft.now, running_since=None) if move.successor else move
+
+
+def _move_of(
+    draft: PlanBuilder, move: Migration, candidate: MemberIntent, blocked: str, *, leaving: bool
+) -> Move:
+    pod = observe_pod(draft, candidate.id, "it")
+    if candidate.joined or pod.stage is Stage.LOADING:
+        pod = NewPod("it", Stage.LOADING, "has delivered no gradient", move.running_since)
+    runs = pod.stage is Stage.LOADING
+    return Move(
+        Cause.NOTICE,
+        [pod],
+        move.at,
+        # A running one may have taken over unnoticed, and cancelling it would leave the rank empty.
+        obstacle="" if leaving or runs else "the old worker's node is no longer being removed",
+        yields_to=blocked,
+        is_paused=runs and draft.kind.cannot_train(draft),
+    )
+
+
+def _start_migrations(draft: PlanBuilder) -> None:
+    moves = {move.rank: move for move in draft.status.moves}
+    surging = {m.rank for m in draft.status.members if m.candidate}
+    started: dict[str, list[int]] = {}
+    for member in draft.status.members:
+        rank = member.rank
+        replica = on_terminating_node(draft, member.id)
+        if replica is None or rank in surging:
+            continue
+        earlier = moves.get(rank)
+        if (earlier and back_off(draft, Cause.NOTICE, earlier.tries, earlier.at)) or exceeds_quota(draft):
+            continue
+        draft.status = with_candidate(draft.status, rank, nodes_to_avoid(draft, member))
+        successor = draft.history(rank).attempts
+        tries = 1 if earlier is None else earlier.tries + 1
+        moves[rank] = Migration(
+            rank=rank, attempt=member.attempt, successor=successor, at=draft.now, tries=tries
+        )
+        started.setdefault(notice_text(replica), []).append(rank)
+    draft.update(moves=tuple(moves[rank] for rank in sorted(moves)))
+    for notice, ranks in started.items():
+        if len(ranks) > 1:
+            who = f"replacements for workers {format_ranks(ranks)}"
+        else:
+            who = f"a replacement for worker {ranks[0]}"
+        draft.emit_event("Normal", reasons.NODE_LEAVING, f"{notice}, so the job starts {who} on another node")
+        draft.requeue_at(draft.now + draft.spec.stragglers.surge.pending_seconds)

@@ -1,14 +1,10 @@
 """Pods that cannot start: reporting why, enforcing the pending deadline, and freeing quota."""
 
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.roles.checkpoint_volume import (
-    FAILED_ATTACH,
-    describe_held_volume,
-    record_volume_holder,
-)
 from backupsync.planner.lifecycle.roles.gpus import describe_missing_gpus
 from backupsync.planner.lifecycle.roles.membership import give_way
 from backupsync.planner.lifecycle.roles.sharding.default_shards import has_default_shards, is_default_shard
@@ -17,11 +13,14 @@ from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types import Rejection, Replica, ReplicaId
 from backupsync.planner.lifecycle.types.quota_order import describe_wait
 from backupsync.planner.lifecycle.types.replica_messages import Fact, without_preemption
+from backupsync.planner.lifecycle.types.status import VolumeHolder
 from backupsync.planner.stragglers.surges import follow_ups_in_progress
 from backupsync.runtime.formatting import join_clauses, list_names
 
 _MAX_LISTED = 3
-_RETRIED_REASONS: Final = (FAILED_ATTACH, "FailedCreatePodSandBox", "NetworkNotReady", "Unhealthy")
+_FAILED_ATTACH: Final = "FailedAttachVolume"
+"""The reason of the event that Kubernetes writes for a pod whose volume is attached to another node."""
+_RETRIED_REASONS: Final = (_FAILED_ATTACH, "FailedCreatePodSandBox", "NetworkNotReady", "Unhealthy")
 """Warnings that are common on a new or busy node, and that the kubelet's retries usually resolve."""
 TRANSIENT_REASONS: Final = (reasons.STILL_THERE, reasons.CLAIM_ENDING)
 """The operator's reasons for an object whose predecessor of that name is still being deleted."""
@@ -37,6 +36,9 @@ _NO_CLASS: Final = (
 _HOST_PORTS: Final = "with hostNetwork, pods use the node's ports, so each node fits only"
 OVER_QUOTA_SECONDS = 20.0
 """How long a ResourceQuota must refuse the aggregator or a shard before each stop of a spare worker."""
+DETACH_SECONDS: Final = 360.0
+"""Kubernetes detaches a volume by force this long after the pod on an unreachable node was deleted."""
+_OUT_OF_SERVICE: Final = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
 
 
 class PendingPod(NamedTuple):
@@ -296,3 +298,32 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
     spare = max(holding, key=lambda m: (m.candidate, replicas[m.id].phase == "Pending", m.rank))
     whom = f"shard {needed[0].rank}" if needed[0].role == "shard" else "the aggregator"
     give_way(draft, spare, f"{whom} exceeds the resource quota")
+
+
+def record_volume_holder(draft: PlanBuilder) -> None:
+    """Record the unreachable node of a replaced aggregator, until the new one runs."""
+    replaced = (pod for pod in draft.running_replicas("aggregator") if pod.id != draft.aggregator_id)
+    node = next((pod.node for pod in replaced if not pod.node_ready), "")
+    holder = draft.status.volume_holder
+    if node and (holder is None or holder.node != node):
+        draft.update(volume_holder=VolumeHolder(node, draft.now))
+    elif not node and draft.is_running(draft.aggregator_id):
+        draft.update(volume_holder=None)
+
+
+def describe_held_volume(draft: PlanBuilder, replica: Replica) -> str:
+    """Say which unreachable node still has a pending pod's volume, if any, and how it gets released."""
+    holder = draft.status.volume_holder
+    if holder is None or replica.id.role != "aggregator" or replica.reason != _FAILED_ATTACH:
+        return ""
+    until = holder.since + DETACH_SECONDS
+    if draft.wait_until(until):
+        clock_time = f"{datetime.fromtimestamp(until, UTC):%H:%M} UTC"
+        duration = f"Kubernetes detaches it after six minutes, at about {clock_time}"
+    else:
+        duration = "Kubernetes began to detach it after six minutes, which some storage drivers never finish"
+    return (
+        f"its volume is still attached to the lost node {holder.node}; {duration}; if that machine is off "
+        f"and its Node still exists, `kubectl taint nodes {holder.node} {_OUT_OF_SERVICE}` ends the wait; "
+        "a ReadWriteMany volume or an object store has no such wait"
+    )

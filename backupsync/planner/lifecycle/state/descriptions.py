@@ -1,4 +1,4 @@
-"""Human-readable descriptions of replicas and plans, for events and `explain`."""
+"""Describes replicas, plans and stragglers, for events, the status and `explain`."""
 
 from collections.abc import Iterable, Iterator
 from itertools import groupby
@@ -8,6 +8,7 @@ from backupsync.planner.lifecycle.types import (
     Action,
     Delete,
     EmitEvent,
+    JobStatus,
     Replica,
     ReplicaId,
     SendDesired,
@@ -15,11 +16,12 @@ from backupsync.planner.lifecycle.types import (
     Stop,
 )
 from backupsync.protocol.control_api import Desired
+from backupsync.protocol.status_fields import AppliedRule
 from backupsync.runtime.crash_output import HANG_PREFIX
 from backupsync.runtime.exit_codes import ExitKind, killed_by
 from backupsync.runtime.formatting import first_and_last_line, format_count, format_ranks, shorten
 from backupsync.runtime.termination_message import PROGRAM_EXITED, out_of_memory_line
-from backupsync.spec.stragglers import StragglerRule, StragglerSpec
+from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
 from backupsync.spec.suggestions import MORE_SHARDS
 
 MESSAGE_LIMIT = 2000
@@ -198,3 +200,25 @@ def can_detect(settings: StragglerSpec, total: int, applied: StragglerRule = Str
     """Whether `total` workers are enough for the rule `applied` to find a slow one."""
     peers_needed = 1 if applied is StragglerRule.BREAK_EVEN else settings.minimum_peers
     return total > peers_needed
+
+
+def straggler_ranks(status: JobStatus) -> list[int]:
+    """Return the ranks of the job's current workers that are persistently slow."""
+    members = {member.rank for member in status.members}
+    return [record.rank for record in status.stragglers.ranks if record.straggler and record.rank in members]
+
+
+def applied_rule(status: JobStatus, mode: StragglerMode) -> AppliedRule | None:
+    """Return the straggler rule for display; None until one has been chosen."""
+    choice = status.straggler_rule
+    if not choice.reason:
+        return None
+    if choice.rule is StragglerRule.THRESHOLD:
+        return AppliedRule(name=choice.rule.value, reason=choice.reason)
+    history = status.stragglers.break_even
+    return AppliedRule(
+        name=choice.rule.value,
+        reason=choice.reason,
+        price_seconds=round(history.price, 1) or None,
+        missed_saving_seconds=None if mode is StragglerMode.ENFORCE else round(history.missed_saving, 1),
+    )

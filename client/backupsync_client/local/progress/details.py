@@ -8,7 +8,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.planner.kube.job_status import JobObservation, observed_status
-from backupsync.planner.lifecycle.state.straggler_status import straggler_ranks
+from backupsync.planner.lifecycle.state.descriptions import straggler_ranks
 from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.planner.stragglers import WorkerHealth
 from backupsync.runtime.file_status import exists

@@ -5,14 +5,13 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.kinds.ddp.failed_saves import expect_no_save
-from backupsync.planner.lifecycle.kinds.ddp.gathered_files import check_copy, may_lack_files
 from backupsync.planner.lifecycle.kinds.ddp.in_place import track_unanswering_workers, waits_in_old_pod
 from backupsync.planner.lifecycle.kinds.ddp.restart_refunds import (
     REFUND_SECONDS,
     REPEATED_CRASHES,
     remember_crash,
 )
+from backupsync.planner.lifecycle.kinds.ddp.shutdown import check_copy, expect_no_save, may_lack_files
 from backupsync.planner.lifecycle.moves.ddp.leaving_nodes import move_during_restart
 from backupsync.planner.lifecycle.roles.ddp import hangs
 from backupsync.planner.lifecycle.roles.ddp.supervisors import (

@@ -15,8 +15,12 @@ from backupsync.planner.lifecycle.moves.new_pods import (
     report_cancellation,
 )
 from backupsync.planner.lifecycle.roles.ddp.pods import assign_pods
-from backupsync.planner.lifecycle.roles.ddp.saving import why_stop_loses
-from backupsync.planner.lifecycle.roles.ddp.workers import restart_workers, restarts_left, update_group
+from backupsync.planner.lifecycle.roles.ddp.workers import (
+    restart_workers,
+    restarts_left,
+    update_group,
+    why_stop_loses,
+)
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types import Replacement

@@ -28,8 +28,8 @@ from backupsync.planner.lifecycle.roles.ddp.workers import (
     why_no_restart,
 )
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
+from backupsync.planner.lifecycle.state.descriptions import straggler_ranks
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.state.straggler_status import straggler_ranks
 from backupsync.planner.lifecycle.types import Replacement
 from backupsync.planner.moves import NewPod, TakeOver, Withdraw
 from backupsync.planner.stragglers import Remediation

@@ -10,16 +10,15 @@ from typing import Any
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.ddp.pods import assign_pods
-from backupsync.planner.lifecycle.roles.ddp.saving import saves_on_sigterm
 from backupsync.planner.lifecycle.roles.ddp.supervisors import grace_seconds, last_attempt_of, started_attempt
 from backupsync.planner.lifecycle.roles.membership import start
 from backupsync.planner.lifecycle.state.backoff import RESET_SECONDS, restart_delay
 from backupsync.planner.lifecycle.state.descriptions import summarize_cause
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Downtime, Replica, WorkerGroup
+from backupsync.planner.lifecycle.types import Downtime, JobStatus, Replica, WorkerGroup
 from backupsync.planner.lifecycle.types.changes import takes_fields_of
 from backupsync.runtime.formatting import format_duration, format_ranks
-from backupsync.spec import StragglerRule
+from backupsync.spec import JobSpec, StragglerRule
 
 
 @takes_fields_of(WorkerGroup)
@@ -232,3 +231,17 @@ def start_workers(draft: PlanBuilder) -> None:
     for member in draft.status.members:
         if not member.seen and member.rank not in busy_ranks:
             start(draft, member)
+
+
+def saves_on_sigterm(spec: JobSpec, status: JobStatus) -> bool:
+    """Whether a DDP job's script saves when it is stopped, so that a stop loses no steps."""
+    return not why_stop_loses(spec, status)
+
+
+def why_stop_loses(spec: JobSpec, status: JobStatus) -> str:
+    """Return why a DDP job's script may not save when it is stopped, or an empty string if it does."""
+    if not spec.program.saves_on_sigterm:
+        return "spec.program.savesOnSigterm does not say that the script saves when it is stopped"
+    if reasons.NO_SIGTERM_HANDLER in status.remarked:
+        return "the script has no handler for SIGTERM, although spec.program.savesOnSigterm is true"
+    return ""

@@ -2,16 +2,26 @@
 
 A new process reads the program's files again, and someone may have edited them since. Failing the job would
 stop the workers that still run the good version, so the new one is tried again until the files are corrected.
+
+A worker that the aggregator turns away for running another program has not crashed. It is tried again too, so
+that undoing the edit is enough, and only a job that cannot train without it stops.
 """
 
 from typing import Final
 
 from backupsync import reasons
+from backupsync.planner.lifecycle.roles.aggregator import can_restart
 from backupsync.planner.lifecycle.roles.membership import replace_worker
 from backupsync.planner.lifecycle.roles.recovery import failures
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import record_crash
 from backupsync.planner.lifecycle.state.backoff import delay_after
-from backupsync.planner.lifecycle.state.descriptions import describe_exit, location_first, truncate_middle
+from backupsync.planner.lifecycle.state.descriptions import (
+    describe_exit,
+    location_first,
+    name_of,
+    summarize_cause,
+    truncate_middle,
+)
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types import MemberIntent, Replica
 from backupsync.planner.lifecycle.types.replica_messages import Fact
@@ -21,6 +31,12 @@ from backupsync.runtime.exit_codes import Exit, ExitKind
 _WHAT: Final = "failed before it could train"
 _CAUSE_LENGTH: Final = 400
 """How much of a worker's start error the status keeps. The event has the whole error."""
+_REFUSED_TRIES: Final = 3
+"""How often in a row a rank's new worker must have failed before a job that cannot train stops. One try may
+have met a node that still has an earlier version of the ConfigMap, or an edit that was undone at once."""
+_PAUSE_SECONDS: Final = 600.0
+"""How long no slow worker is replaced after a refusal. Only another try can show if the edit was undone."""
+_UNDO_THE_EDIT: Final = "undo the change, and a new worker joins"
 
 
 def is_start_failure(
@@ -109,3 +125,52 @@ def others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
     replicas = draft.replicas_of(others)
     ranks = {r.id.rank for r in replicas if r.phase == "Running" and not r.stopping and not r.node_lost}
     return len(ranks) >= (draft.required_workers if draft.may_redistribute else draft.quorum)
+
+
+def was_turned_away(replica: Replica, *, failed_to_start: bool) -> bool:
+    """Whether an exited worker was refused for its files, its frozen parameters or its model's tensors."""
+    if replica.exit_code != Exit.BAD_INPUT:
+        return False
+    # Other tensors count only in a job that trains, because no resume can accept them.
+    return Fact.OTHER_PROGRAM in replica.facts or (failed_to_start and Fact.OTHER_MODEL in replica.facts)
+
+
+def retry_or_stop(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
+    """Plan to replace a worker that was turned away, or fail the job if it cannot train without one.
+
+    A job whose checkpoints would be lost waits for `belowQuorum.deadlineSeconds` instead.
+    """
+    fact = f"{name_of(replica.id)} was turned away: {describe_exit(replica)}"
+    tries = draft.history(member.rank).start_failures + 1
+    draft.update_history(member.rank, start_failures=tries)
+    draft.update(refused_at=draft.now, last_failure=summarize_cause(fact))
+    if tries >= _REFUSED_TRIES and not others_can_train(draft, member) and can_restart(draft):
+        message = (
+            f"{fact}; too few other workers are left to train, so the job stops; undo the change if it was "
+            "not meant for this job, and resume the job"
+        )
+        draft.remove_remark(reasons.WORKER_CANNOT_START)
+        draft.fail(reasons.PROGRAM_DIFFERS, message)
+        return
+    pause_seconds = delay_after(draft.history(member.rank), pods=draft.observed.uses_pods)
+    draft.update_history(member.rank, retry_at=draft.now + pause_seconds)
+    draft.set_remark(Remark(reasons.WORKER_CANNOT_START, fact, _UNDO_THE_EDIT))
+    successor = replace_worker(draft, member)
+    message = (
+        f"{fact}; attempt {successor.attempt} starts in {pause_seconds:g} s, and this does not count against "
+        f"backoffLimit; {_UNDO_THE_EDIT}"
+    )
+    draft.emit_event("Warning", reasons.WORKER_CANNOT_START, message)
+
+
+def why_no_replacement(draft: PlanBuilder) -> str:
+    """Return why no slow worker may be replaced while new workers are turned away; else an empty string."""
+    refused_at = draft.status.refused_at
+    if refused_at is None or not (has_start_failures(draft) or draft.now < refused_at + _PAUSE_SECONDS):
+        return ""
+    return "new workers are turned away, as they do not run the job's program"
+
+
+def new_workers_may_fail(draft: PlanBuilder) -> bool:
+    """Whether a running worker that the job gives up might get no successor."""
+    return draft.status.refused_at is not None or has_start_failures(draft)

@@ -14,11 +14,12 @@ from backupsync.planner.lifecycle.roles.pending_pods import below_quorum
 from backupsync.planner.lifecycle.roles.recovery import failures
 from backupsync.planner.lifecycle.roles.recovery.crash_accounting import record_program_error
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import record_crash
-from backupsync.planner.lifecycle.roles.recovery.edited_program import retry_or_stop, was_turned_away
 from backupsync.planner.lifecycle.roles.recovery.start_failures import (
     describe_likely_cause,
     is_start_failure,
+    retry_or_stop,
     retry_start,
+    was_turned_away,
 )
 from backupsync.planner.lifecycle.state.backoff import FailureKind
 from backupsync.planner.lifecycle.state.descriptions import describe_exit, location_first, name_of, on_node

@@ -11,7 +11,7 @@ from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.recovery import failures
 from backupsync.planner.lifecycle.roles.server_memory import describe_server_exit, was_killed_for_memory
 from backupsync.planner.lifecycle.roles.sharding.default_shards import give_up_shards, has_default_shards
-from backupsync.planner.lifecycle.roles.sharding.shard_silence import is_aggregator_cut_off
+from backupsync.planner.lifecycle.roles.sharding.shard_redundancy import is_aggregator_cut_off
 from backupsync.planner.lifecycle.roles.sharding.shards import candidate_for, replace_shard
 from backupsync.planner.lifecycle.state.backoff import FailureKind
 from backupsync.planner.lifecycle.state.descriptions import describe_exit, name_of, on_node, summarize_cause
