@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from support.api import name_of
 from support.extended_resources import GPU, set_gpus
 from support.fault_injection import FaultInjector

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from support.api import Api, Object, name_of, path_of
 from support.job import Job, rank_of
 from support.manifest import pod_template, worker_template

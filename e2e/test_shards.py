@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from backupsync.checkpoints.layout import shard_state_file
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.trace import Iteration, Resumed
 from support.api import Object, name_of
 from support.fault_injection import FaultInjector

@@ -17,9 +17,12 @@ from harness.measurement import Config, Row, row, run_trials, write
 from msgspec import structs
 
 from backupsync.planner.lifecycle import plan as decide
-from backupsync.planner.lifecycle.types import JobStatus, Observed, Replica, Start
-from backupsync.planner.stragglers import JobView, MemberView, Samples, assess
-from backupsync.planner.stragglers.samples import WorkerSample
+from backupsync.planner.lifecycle.types.actions import Start
+from backupsync.planner.lifecycle.types.observed import Observed, Replica
+from backupsync.planner.lifecycle.types.status import JobStatus
+from backupsync.planner.stragglers.assess import assess
+from backupsync.planner.stragglers.samples import Samples, WorkerSample
+from backupsync.planner.stragglers.types import JobView, MemberView
 from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
 from backupsync.spec import BackupSyncJob
 from figures import iteration_time

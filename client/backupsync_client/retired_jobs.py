@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final, cast
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.pods import value_at
 from backupsync.spec.retired import UPGRADE_STEP

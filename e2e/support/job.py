@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.protocol.control_api import AggregatorStatus
 from support.api import Api, ApiError, Object, Unavailable, name_of, path_of
 from support.waiting import TIMEOUT, wait

@@ -32,8 +32,9 @@ from backupsync_operator.k8s.event_recorder import EventRecorder
 from backupsync_operator.k8s.informer_cache import InformerCache
 from backupsync_operator.k8s.kinds import JOBS, WORKLOADS
 from backupsync_operator.k8s.leader_election import REQUEST_FRACTION, LeaderElector
-from backupsync_operator.kueue import watch_workloads
-from backupsync_operator.prometheus import PrometheusClient, PrometheusPoller, SampleSource, server_of
+from backupsync_operator.kueue.workload_reconciler import watch_workloads
+from backupsync_operator.prometheus.client import PrometheusClient, server_of
+from backupsync_operator.prometheus.poller import PrometheusPoller, SampleSource
 from backupsync_operator.settings import Settings
 from backupsync_operator.telemetry.health import STUCK_SECONDS, Health, HttpServer
 from backupsync_operator.telemetry.metrics import OperatorMetrics

@@ -10,7 +10,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from backupsync import __version__
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.spec.storage import SIZE_PATTERN
 from backupsync_operator.k8s.nodes import CORDON, TERMINATION_TAINTS
 from backupsync_operator.render.pod_defaults import PodDefaults

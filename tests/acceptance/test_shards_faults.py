@@ -12,7 +12,7 @@ from real_jobs.threaded_job import ThreadedJob
 from safetensors.torch import load_file
 from typer.testing import CliRunner
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import BackupSyncJob
 from backupsync.trace import Resumed

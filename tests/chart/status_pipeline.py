@@ -7,7 +7,7 @@ import sys
 import msgspec
 
 from backupsync.planner.lifecycle import strip_metrics
-from backupsync.planner.lifecycle.types import JobStatus, MemberIntent, RankHistory
+from backupsync.planner.lifecycle.types.status import JobStatus, MemberIntent, RankHistory
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import parse_manifest
 from backupsync_client.cluster.types import job_of

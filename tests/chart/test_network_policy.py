@@ -4,7 +4,7 @@ import pytest
 from helm import Refused
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync_operator.settings import Settings
 
 BUNDLED = {"prometheus": {"bundled": True}, "grafana": {"bundled": True}}

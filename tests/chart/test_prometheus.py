@@ -10,7 +10,7 @@ from helm import Refused
 from tools import tool
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 
 BUNDLED = {"prometheus": {"bundled": True}}
 LISTED = BUNDLED | {"watch": {"namespaces": ["a", "b"]}}

@@ -9,20 +9,18 @@ from backupsync.analysis.gradient_noise import NoiseScale
 from backupsync.analysis.untrained import Untrained
 from backupsync.analysis.waiting.causes import CAUSES
 from backupsync.analysis.waiting.totals import WaitingTotals
-from backupsync.planner.lifecycle.types import (
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import (
     AggregatorIntent,
     JobCondition,
     JobStatus,
     MemberIntent,
     RankHistory,
-    Replica,
-    ReplicaId,
     RuleChoice,
     ShardIntent,
 )
 from backupsync.planner.lifecycle.types.time_account import TimeAccount
-from backupsync.planner.stragglers import StragglerHistory, WorkerHealth
-from backupsync.planner.stragglers.types import BreakEvenHistory
+from backupsync.planner.stragglers.types import BreakEvenHistory, StragglerHistory, WorkerHealth
 from backupsync.protocol.control_api import (
     AggregatorStatus,
     LiveSettings,

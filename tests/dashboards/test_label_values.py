@@ -12,7 +12,8 @@ from prometheus_client.samples import Sample
 from backupsync.analysis.waiting.causes import CAUSES
 from backupsync.analysis.waiting.time_shares import PARTS
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import JobCondition, Role
+from backupsync.planner.lifecycle.types.observed import Role
+from backupsync.planner.lifecycle.types.status import JobCondition
 from backupsync.planner.stragglers import remediation
 from backupsync.planner.stragglers.types import RemediationKind
 from backupsync.protocol.control_api import MemberStatus, Phase

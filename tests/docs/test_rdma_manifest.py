@@ -8,7 +8,7 @@ import yaml
 from kubernetes_fakes.pod_rendering import container, context_of, environment
 
 from backupsync.planner.kube.cluster_backend import expected_job
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.spec import parse_manifest
 from backupsync_client.cli.validation import check_job

@@ -11,7 +11,7 @@ from kubernetes_fakes.pod_rendering import context_of, render
 from backupsync.analysis.mirrors import choose_mirrors
 from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.planner.kube.template_validation import template_problems
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.spec import parse_manifest
 from backupsync_operator import render as rendering
 from backupsync_operator.render.pod_defaults import PodDefaults

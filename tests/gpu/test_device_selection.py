@@ -14,7 +14,7 @@ from torch import nn
 
 import backupsync
 from backupsync.planner.lifecycle.roles.gpus import has_unusable_gpu
-from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import Exit
 from backupsync_client.local.child_process import DDP_WORKER, run_role

@@ -8,7 +8,7 @@ from simulations import simulated_aggregator
 
 from backupsync.planner.kube import names
 from backupsync.planner.kube.job_status import time_of
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.control_api import Desired
 from backupsync.runtime.termination_message import encode_final_status
 

@@ -9,16 +9,9 @@ from msgspec import structs
 
 from backupsync.planner.kube import names
 from backupsync.planner.lifecycle import must_persist, plan
-from backupsync.planner.lifecycle.types import (
-    Action,
-    JobStatus,
-    Observed,
-    Plan,
-    ReplicaId,
-    SendDesired,
-    Start,
-    Stop,
-)
+from backupsync.planner.lifecycle.types.actions import Action, Plan, SendDesired, Start, Stop
+from backupsync.planner.lifecycle.types.observed import Observed, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import Desired
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.job_spec import job_of

@@ -10,7 +10,8 @@ from kubernetes_fakes.operator_cluster import Cluster, forever
 from kubernetes_fakes.pod_rendering import container, environment, resource
 
 from backupsync.planner.lifecycle.roles.sharding import default_shard_restart
-from backupsync.planner.lifecycle.types import DefaultShards, JobStatus, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import DefaultShards, JobStatus
 from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync.spec.short_forms import with_shards
 from backupsync_operator.controller.job_spec import job_of

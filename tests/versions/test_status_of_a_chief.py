@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from backupsync.planner.kube.job_status import conditions_of, job_time
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.planner.lifecycle.types.stored_status import upgrade_status
 
 DATA = Path(__file__).parent / "data" / "chief"

@@ -1,6 +1,6 @@
 """The forms in which earlier commits stored parts of a job's status are migrated when it is read."""
 
-from backupsync.planner.lifecycle.types import Relocation
+from backupsync.planner.lifecycle.types.status import Relocation
 from backupsync_operator.status.planner_state import dump_state, load_state
 
 

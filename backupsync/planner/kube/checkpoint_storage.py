@@ -14,7 +14,7 @@ from backupsync.planner.kube.names import (
     claim_name,
 )
 from backupsync.planner.kube.template_validation import container_of, pod_spec_of
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.quantities import parse_quantity

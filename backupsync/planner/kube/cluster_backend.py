@@ -12,7 +12,7 @@ from backupsync.planner.kube.checkpoint_storage import (
 from backupsync.planner.kube.names import QUEUE_LABEL, SHARD_CONTROL_PORT
 from backupsync.planner.kube.shared_claims import writable_claims
 from backupsync.planner.kube.template_validation import container_of, pod_spec_of, template_problems
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import VOLUME_SIZE, Backend, resolved_job
 

@@ -14,8 +14,9 @@ from backupsync import reasons
 from backupsync.analysis.waiting.parameter_server import with_nodes
 from backupsync.planner.kube import names
 from backupsync.planner.lifecycle.state.descriptions import applied_rule, straggler_ranks
-from backupsync.planner.lifecycle.types import JobCondition, JobStatus, RankHistory, Replica, ReplicaId
-from backupsync.planner.stragglers import WorkerHealth
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobCondition, JobStatus, RankHistory
+from backupsync.planner.stragglers.types import WorkerHealth
 from backupsync.protocol.control_api import ShardStatus
 from backupsync.protocol.status_fields import (
     Aggregator,

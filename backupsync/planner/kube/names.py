@@ -3,7 +3,7 @@
 import re
 from typing import Final, get_args
 
-from backupsync.planner.lifecycle.types import ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync.spec import pods
 
 GROUP: Final = "backupsync.dev"

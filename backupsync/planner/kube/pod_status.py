@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.errors import VERSION_REMEDY
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.runtime.crash_output import strip_native_details
 from backupsync.runtime.logs import as_text, without_routine_lines
 

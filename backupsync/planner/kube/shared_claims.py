@@ -12,7 +12,7 @@ from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.kube.checkpoint_storage import checkpoint_location, writes_checkpoints
 from backupsync.planner.kube.template_validation import pod_spec_of, template_of, user_of
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.pods import list_at, value_at

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob, JobSpec, Problem, suggestions
 from backupsync.spec.pods import RoleSpec, gpus_in, list_at, value_at

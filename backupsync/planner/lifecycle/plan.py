@@ -32,7 +32,9 @@ from backupsync.planner.lifecycle.roles.sharding.default_shard_restart import ap
 from backupsync.planner.lifecycle.roles.sharding.shard_nodes import shards_created_at
 from backupsync.planner.lifecycle.roles.sharding.shard_redundancy import report_silence, report_takeovers
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, StartTimer
+from backupsync.planner.lifecycle.types.actions import Plan
+from backupsync.planner.lifecycle.types.observed import Observed, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus, StartTimer
 from backupsync.planner.lifecycle.types.time_account import TimeAccount
 from backupsync.planner.timestamps import shift_back
 from backupsync.protocol.control_api import AggregatorStatus, MemberStatus

@@ -11,7 +11,7 @@ from rich.console import RenderableType
 
 from backupsync import reasons
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync_client.cli.options import Output, Overwrite, ReaderImage
 

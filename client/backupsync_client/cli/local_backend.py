@@ -15,7 +15,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.planner.kube import names
 from backupsync.planner.kube.job_status import job_time, remaining_seconds
 from backupsync.planner.lifecycle.state.descriptions import applied_rule
-from backupsync.planner.lifecycle.types import ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats
 from backupsync.runtime.file_status import exists, names_in
 from backupsync.runtime.formatting import format_short_duration

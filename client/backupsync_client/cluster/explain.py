@@ -12,7 +12,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.runtime.logs import as_text, printable
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection

@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from backupsync.planner.lifecycle.types import ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync.runtime.working_directory import NEW_ATTEMPT
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, RetryPolicy

@@ -6,7 +6,7 @@ from typing import Any
 from msgspec import Struct
 
 from backupsync.planner.kube import names, pod_status
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.runtime.crash_output import FATAL_PREFIX, summarize_crash
 from backupsync.runtime.exit_codes import killed_by
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, decode_final_status

@@ -5,7 +5,7 @@ from typing import Final
 
 from backupsync.planner.kube.checkpoint_storage import can_share, checkpoint_location, run_uid
 from backupsync.planner.kube.names import pod_name
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.runtime.working_directory import saved_output_paths
 from backupsync_client.cluster.checkpoint_volume import parse_job, pod_with_checkpoints
 from backupsync_client.cluster.connection import Connection

@@ -14,8 +14,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from backupsync import reasons
 from backupsync.errors import BackupSyncError
-from backupsync.planner.stragglers import Samples, Series, samples_of, unusable_samples
-from backupsync.planner.stragglers.samples import HEARTBEAT, METRICS
+from backupsync.planner.stragglers.samples import (
+    HEARTBEAT,
+    METRICS,
+    Samples,
+    Series,
+    samples_of,
+    unusable_samples,
+)
 from backupsync.protocol.control_api import AggregatorStatus, Desired
 from backupsync.spec import StragglerSpec
 

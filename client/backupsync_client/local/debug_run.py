@@ -18,7 +18,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.control_api import AggregatorStatus, Desired, DesiredMember
 from backupsync.protocol.launch_config import Launch, control_token, to_environment
 from backupsync.runtime import termination_message

@@ -16,20 +16,18 @@ from backupsync.planner.lifecycle import must_persist, plan
 from backupsync.planner.lifecycle.roles.aggregator import overdue_seconds
 from backupsync.planner.lifecycle.roles.ddp.supervisors import attempt_id
 from backupsync.planner.lifecycle.state.descriptions import name_of
-from backupsync.planner.lifecycle.types import (
+from backupsync.planner.lifecycle.types.actions import (
     Action,
     Delete,
     EmitEvent,
-    JobStatus,
-    Observed,
     Plan,
-    Replica,
-    ReplicaId,
     SendDesired,
     Start,
     Stop,
 )
-from backupsync.planner.stragglers import WorkerHealth
+from backupsync.planner.lifecycle.types.observed import Observed, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
+from backupsync.planner.stragglers.types import WorkerHealth
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.protocol.launch_config import control_token
 from backupsync.runtime.exit_codes import Exit, killed_by

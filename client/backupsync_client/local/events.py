@@ -10,7 +10,8 @@ from msgspec import Struct
 
 from backupsync import reasons
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import JobStatus, Replica
+from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.runtime.bounded_reading import line_blocks
 from backupsync.runtime.output_records import OutputRecord

@@ -17,7 +17,7 @@ from backupsync.checkpoints.resume_iteration import CheckpointListing, no_checkp
 from backupsync.errors import BackupSyncError
 from backupsync.inject import Profile
 from backupsync.planner.lifecycle import allow_other_program, reopen
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.launch_config import hash_seed
 from backupsync.runtime.file_status import exists, is_dir
 from backupsync.runtime.import_path import program_directory_of, require_utf8_paths

@@ -19,7 +19,8 @@ from backupsync.errors import BackupSyncError
 from backupsync.inject import local_node
 from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.planner.lifecycle.roles.ddp.supervisors import with_supervision
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import Desired
 from backupsync.protocol.launch_config import NODE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.runtime import termination_message

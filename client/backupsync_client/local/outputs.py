@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec import structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.report import Report, from_trace
 from backupsync.runtime.file_status import exists, is_file
 from backupsync.spec import BackupSyncJob

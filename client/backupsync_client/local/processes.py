@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from backupsync.planner.lifecycle.state.descriptions import MESSAGE_LIMIT
-from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
 from backupsync.protocol.launch_config import Launch
 from backupsync.runtime.cgroup import oom_kills
 from backupsync.runtime.crash_output import FATAL_PREFIX, strip_native_details, summarize_crash

@@ -19,7 +19,7 @@ from msgspec import Struct
 from backupsync import reasons
 from backupsync.checkpoints.layout import DOCUMENT, INITIAL, CheckpointKey
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.report.trace_history import History, applied_in
 from backupsync.runtime.file_status import exists, is_dir, names_in
 from backupsync.runtime.library_versions import versions

@@ -21,9 +21,9 @@ from pydantic import ValidationError
 from backupsync.checkpoints.layout import CheckpointKey, complete_checkpoints
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
-from backupsync.planner.stragglers import WorkerHealth
+from backupsync.planner.stragglers.types import WorkerHealth
 from backupsync.runtime.atomic_files import write_atomically
 from backupsync.runtime.bounded_reading import MAX_STORED_BYTES, read_bounded
 from backupsync.runtime.file_status import exists, is_dir, is_symlink, names_in

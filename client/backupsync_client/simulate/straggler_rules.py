@@ -12,7 +12,9 @@ import numpy as np
 from msgspec import structs
 from typing_extensions import override
 
-from backupsync.planner.stragglers import JobView, MemberView, Samples, StragglerHistory, WorkerSample, assess
+from backupsync.planner.stragglers.assess import assess
+from backupsync.planner.stragglers.samples import Samples, WorkerSample
+from backupsync.planner.stragglers.types import JobView, MemberView, StragglerHistory
 from backupsync.spec.stragglers import StragglerMode, StragglerRule, StragglerSpec
 from backupsync_client.simulate.job_model import NO_PROCESS, Block, JobShape, Window
 from backupsync_client.simulate.loss_metrics import LossMetrics

@@ -12,7 +12,8 @@ from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.lifecycle.roles.sharding.default_shards import has_default_shards
 from backupsync.planner.lifecycle.state.plan_builder import may_redistribute
-from backupsync.planner.lifecycle.types import JobStatus, Rejection, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.spec.job import KIND
 from backupsync_operator import render
 from backupsync_operator.controller import checkpoint_claims

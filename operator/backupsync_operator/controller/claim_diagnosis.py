@@ -14,7 +14,7 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.lifecycle.roles.pending_pods import SETTLING_SECONDS
-from backupsync.planner.lifecycle.types import Replica, Role
+from backupsync.planner.lifecycle.types.observed import Replica, Role
 from backupsync.spec.pods import value_at
 from backupsync_operator.k8s.api import Object
 from backupsync_operator.k8s.claim_observer import ABOUT_BINDING, PendingClaim

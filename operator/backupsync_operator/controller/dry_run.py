@@ -13,7 +13,8 @@ from typing import Any, Final
 from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.kube.template_validation import suggest_field_at, template_of
-from backupsync.planner.lifecycle.types import JobStatus, Rejection, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync_operator import render
 from backupsync_operator.controller.checkpoint_claims import explain_refusal
 from backupsync_operator.controller.child_objects import MAX_REJECTION_LENGTH, rejection

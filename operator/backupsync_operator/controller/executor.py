@@ -9,17 +9,17 @@ from typing import Final
 from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.lifecycle.roles.pending_pods import TRANSIENT_REASONS, aggregator_over_quota
-from backupsync.planner.lifecycle.types import (
+from backupsync.planner.lifecycle.types.actions import (
     Action,
     Delete,
     EmitEvent,
-    JobStatus,
     Plan,
-    Rejection,
     SendDesired,
     Start,
     Stop,
 )
+from backupsync.planner.lifecycle.types.observed import Rejection
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync_operator.clock import loop_time
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers
 from backupsync_operator.controller.child_objects import (

@@ -11,7 +11,8 @@ from backupsync.planner.kube.cluster_backend import cluster_backend, storage_pro
 from backupsync.planner.kube.names import HTTP_PORT, SHARD_CONTROL_PORT, WIRE_PORT
 from backupsync.planner.kube.template_validation import container_of, template_problems
 from backupsync.planner.lifecycle.roles.sharding.default_shards import has_given_up_shards
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.launch_config import AggregatorLaunch, from_environment
 from backupsync.spec import BackupSyncJob, Transport, defaults, features
 from backupsync.spec.defaults import NO_DEFAULTS, Defaults, with_defaults

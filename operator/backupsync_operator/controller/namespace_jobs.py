@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from msgspec import ValidationError
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.types import JobStatus
 from backupsync.planner.lifecycle.types.quota_order import NamespaceJob, NamespaceJobs
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync_operator.k8s.informer_cache import InformerCache
 from backupsync_operator.k8s.kinds import PODS, Key
 from backupsync_operator.k8s.nodes import seconds_of

@@ -13,8 +13,9 @@ from msgspec import structs
 from backupsync.planner.kube import names, pod_status
 from backupsync.planner.kube.checkpoint_storage import CheckpointLocation, gathers_files, training_uid
 from backupsync.planner.lifecycle.roles.aggregator import overdue_seconds
-from backupsync.planner.lifecycle.types import JobStatus, Observed, ReplicaId
-from backupsync.planner.stragglers import Samples
+from backupsync.planner.lifecycle.types.observed import Observed, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
+from backupsync.planner.stragglers.samples import Samples
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.protocol.launch_config import control_token
 from backupsync.spec import BackupSyncJob
@@ -32,8 +33,9 @@ from backupsync_operator.k8s.api import Api
 from backupsync_operator.k8s.informer_cache import InformerCache, Object, owned_by
 from backupsync_operator.k8s.kinds import CLAIMS, PODS
 from backupsync_operator.k8s.nodes import has_karpenter, is_single_node, with_notices
-from backupsync_operator.kueue import Grant
-from backupsync_operator.prometheus import JobQuery, PrometheusPoller
+from backupsync_operator.kueue.workload_reconciler import Grant
+from backupsync_operator.prometheus.poller import PrometheusPoller
+from backupsync_operator.prometheus.queries import JobQuery
 from backupsync_operator.render.pods import spreads_gpu_workers
 from backupsync_operator.render.shard_placement import follows_workers
 from backupsync_operator.settings import Settings

@@ -7,7 +7,8 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.planner.kube import names, pod_status
-from backupsync.planner.lifecycle.types import JobStatus, Placeholder
+from backupsync.planner.lifecycle.types.observed import Placeholder
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync_operator.controller.child_objects import ChildObjects, rejection
 from backupsync_operator.k8s.api import ApiError, Invalid, Object
 from backupsync_operator.k8s.informer_cache import InformerCache

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from backupsync import reasons
 from backupsync.planner.kube import names, pod_status
 from backupsync.planner.lifecycle.roles.pending_pods import TRANSIENT_REASONS
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync_operator import render
 from backupsync_operator.controller import checkpoint_claims, claim_diagnosis
 from backupsync_operator.controller.checkpoint_claims import ClaimUpdater

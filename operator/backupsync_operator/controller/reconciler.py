@@ -33,7 +33,9 @@ from backupsync.planner.kube.template_validation import template_warnings
 from backupsync.planner.lifecycle import is_idle, plan
 from backupsync.planner.lifecycle.plan import MANAGER
 from backupsync.planner.lifecycle.roles.sharding.default_shards import without_given_up_shards
-from backupsync.planner.lifecycle.types import JobStatus, Observed, Plan, ReplicaId, Start
+from backupsync.planner.lifecycle.types.actions import Plan, Start
+from backupsync.planner.lifecycle.types.observed import Observed, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.reasons import Remark
 from backupsync.spec import BackupSyncJob
@@ -65,8 +67,9 @@ from backupsync_operator.k8s.event_recorder import EventRecorder
 from backupsync_operator.k8s.informer_cache import InformerCache, Object
 from backupsync_operator.k8s.kinds import JOBS, PODS, Key
 from backupsync_operator.k8s.nodes import terminating_nodes
-from backupsync_operator.kueue import Grant, WorkloadReconciler, affects_workload, fit_to_quota
-from backupsync_operator.prometheus import PrometheusPoller
+from backupsync_operator.kueue.admission import fit_to_quota
+from backupsync_operator.kueue.workload_reconciler import Grant, WorkloadReconciler, affects_workload
+from backupsync_operator.prometheus.poller import PrometheusPoller
 from backupsync_operator.render import JobContext
 from backupsync_operator.settings import Settings
 from backupsync_operator.status import planner_state

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from backupsync import reasons
 from backupsync.planner.kube.job_status import condition_json
-from backupsync.planner.lifecycle.types import JobCondition
+from backupsync.planner.lifecycle.types.status import JobCondition
 from backupsync.spec.retired import UPGRADE_STEP
 from backupsync_operator.k8s.api import Api, Conflict, NotFound
 from backupsync_operator.k8s.informer_cache import InformerCache, Object

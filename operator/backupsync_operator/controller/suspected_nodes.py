@@ -32,9 +32,9 @@ from backupsync.planner.kube.suspicions import (
     read_cleared,
     read_suspicions,
 )
-from backupsync.planner.lifecycle.types import JobStatus
-from backupsync.planner.stragglers import NodeSuspicion
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.planner.stragglers.remediation_history import MAX_NODES
+from backupsync.planner.stragglers.types import NodeSuspicion
 from backupsync_operator.k8s.api import Api, ApiError, Invalid, NotFound
 from backupsync_operator.k8s.informer_cache import InformerCache, Object
 from backupsync_operator.k8s.kinds import NODES, Key

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import structs
 
 from backupsync.planner.kube.pod_status import condition
-from backupsync.planner.lifecycle.types import Replica
+from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.planner.stragglers.remediation_history import MAX_NODES
 
 LATE_SECONDS: Final = 60.0

@@ -13,7 +13,7 @@ from backupsync import reasons
 from backupsync.analysis.memory_needs import ContainerMemory
 from backupsync.planner.kube import pod_status
 from backupsync.planner.kube.names import replica_named
-from backupsync.planner.lifecycle.types import NODE_RESTARTED, Replica
+from backupsync.planner.lifecycle.types.observed import NODE_RESTARTED, Replica
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.runtime.clean_stop import process_exit_code
 from backupsync.runtime.exit_codes import Exit, ExitKind, kind_of

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, NamedTuple
 from backupsync.planner.kube import pod_status
 from backupsync.planner.kube.job_status import time_of
 from backupsync.planner.lifecycle.state.plan_builder import may_redistribute
-from backupsync.planner.lifecycle.types import Replica, Role
+from backupsync.planner.lifecycle.types.observed import Replica, Role
 from backupsync.protocol.control_api import Desired
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.aggregation import BelowQuorum

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from backupsync.planner.kube.names import QUEUE_LABEL
-from backupsync.planner.lifecycle.types import ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync_operator import render
 from backupsync_operator.k8s.kinds import POD_PRIORITIES, WORKLOADS
 from backupsync_operator.render import JobContext

@@ -16,7 +16,9 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.kube.names import QUEUE_LABEL
-from backupsync.planner.lifecycle.types import JobStatus, Plan, Rejection, Start
+from backupsync.planner.lifecycle.types.actions import Plan, Start
+from backupsync.planner.lifecycle.types.observed import Rejection
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import (
     AlreadyExists,

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from backupsync import reasons
-from backupsync.planner.stragglers import Samples, unusable_samples
+from backupsync.planner.stragglers.samples import Samples, unusable_samples
 from backupsync_operator.clock import loop_time
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.prometheus.client import PrometheusClient, QueryError

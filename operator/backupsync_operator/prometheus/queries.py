@@ -14,9 +14,16 @@ import msgspec
 
 from backupsync import reasons
 from backupsync.planner.kube.names import pod_name
-from backupsync.planner.lifecycle.types import ReplicaId
-from backupsync.planner.stragglers import Samples, Series, samples_of, unusable_samples
-from backupsync.planner.stragglers.samples import HEARTBEAT, METRICS, OWN_LABELS
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.stragglers.samples import (
+    HEARTBEAT,
+    METRICS,
+    OWN_LABELS,
+    Samples,
+    Series,
+    samples_of,
+    unusable_samples,
+)
 
 QUERIED_METRICS: Final = (HEARTBEAT, *METRICS)
 LOOK_BACK: Final = 2

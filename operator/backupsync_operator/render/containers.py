@@ -12,7 +12,7 @@ from backupsync.planner.kube import names
 from backupsync.planner.kube.checkpoint_storage import warm_start_of
 from backupsync.planner.kube.security_context import container_security
 from backupsync.planner.kube.template_validation import pod_spec_of
-from backupsync.planner.lifecycle.types import ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync.protocol.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.protocol.launch_config import (
     HASH_SEED,

@@ -20,7 +20,8 @@ from backupsync.planner.kube.checkpoint_storage import (
 from backupsync.planner.kube.shared_claims import UserVolume
 from backupsync.planner.kube.template_validation import fields_of, pod_spec_of
 from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.launch_config import PodGracePeriods
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import API_VERSION, DEFAULT_LABEL_PREFIX, KIND

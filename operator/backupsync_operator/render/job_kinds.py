@@ -8,7 +8,8 @@ from backupsync.planner.kube import names
 from backupsync.planner.kube.checkpoint_storage import CheckpointLocation, can_share, gathers_files
 from backupsync.planner.lifecycle.roles.ddp.supervisors import with_supervision
 from backupsync.planner.lifecycle.roles.ddp.workers import saves_on_sigterm
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec import BackupSyncJob

@@ -6,7 +6,7 @@ from typing import Any
 
 from backupsync.planner.kube import names
 from backupsync.planner.kube.template_validation import pod_spec_of
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.protocol.launch_config import RENDEZVOUS_PORTS
 from backupsync.spec.pods import list_at
 from backupsync_operator.render.context import JobContext, unknown_metadata

@@ -10,7 +10,8 @@ from typing import Any, Final
 
 from backupsync.planner.kube import names
 from backupsync.planner.kube.security_context import container_security
-from backupsync.planner.lifecycle.types import Relocation, ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import Relocation
 from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.pods import leave_nodes, pod
 from backupsync_operator.render.scheduling import avoid_pods

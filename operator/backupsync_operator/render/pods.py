@@ -15,7 +15,8 @@ from backupsync.planner.kube.security_context import pod_security, without_fs_gr
 from backupsync.planner.kube.shared_claims import attach_read_only, omits_fs_group
 from backupsync.planner.kube.template_validation import container_of, pod_spec_of, template_of, user_of
 from backupsync.planner.lifecycle.roles.sharding.default_shards import requests_estimated_memory
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.spec.quantities import parse_quantity
 from backupsync_operator.k8s.nodes import tolerated_nodes
 from backupsync_operator.render import project, shard_placement, shards, worker_code

@@ -6,7 +6,7 @@ from typing import Any, Final
 from backupsync.planner.kube import names
 from backupsync.planner.kube.security_context import pod_security
 from backupsync.planner.kube.template_validation import container_of, pod_spec_of
-from backupsync.planner.lifecycle.types import Role
+from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.spec.pods import value_at
 from backupsync_operator.render.context import JobContext
 

@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from backupsync.planner.kube import names
 from backupsync.planner.kube.template_validation import container_of, pod_spec_of, template_of
-from backupsync.planner.lifecycle.types import ReplicaId, Role, ShardIntent
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import ShardIntent
 from backupsync_operator.render.context import JobContext
 from backupsync_operator.render.pod_defaults import resources_with_defaults
 from backupsync_operator.render.scheduling import HOSTNAME_LABEL, Placement, prefer, require, weaken_spread

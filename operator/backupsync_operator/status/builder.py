@@ -19,8 +19,9 @@ from backupsync.planner.kube.job_status import (
 )
 from backupsync.planner.kube.template_validation import TEMPLATE_REASONS, template_warnings
 from backupsync.planner.lifecycle.state.descriptions import straggler_ranks, truncate_middle
-from backupsync.planner.lifecycle.types import JobCondition, JobStatus, Replica
-from backupsync.planner.stragglers import WorkerHealth
+from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.status import JobCondition, JobStatus
+from backupsync.planner.stragglers.types import WorkerHealth
 from backupsync.reasons import Remark
 from backupsync.runtime.formatting import join_clauses, name_workers
 from backupsync.spec import BackupSyncJob

@@ -14,7 +14,7 @@ from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.kube.job_status import finite
 from backupsync.planner.lifecycle import strip_metrics
-from backupsync.planner.lifecycle.types import JobKey, JobStatus
+from backupsync.planner.lifecycle.types.status import JobKey, JobStatus
 from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 
 _SAME_NODES: Final = "avoids_same_nodes"

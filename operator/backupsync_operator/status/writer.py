@@ -14,7 +14,8 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.planner.kube.shared_claims import UserVolume
 from backupsync.planner.lifecycle import must_persist
-from backupsync.planner.lifecycle.types import JobStatus, Placeholder, Rejection
+from backupsync.planner.lifecycle.types.observed import Placeholder, Rejection
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Defaults

@@ -15,8 +15,10 @@ from backupsync.analysis.waiting.time_shares import PARTS
 from backupsync.analysis.waiting.totals import TimeBreakdown
 from backupsync.planner.kube.job_status import job_time, live_shards
 from backupsync.planner.lifecycle.state.descriptions import applied_rule, straggler_ranks
-from backupsync.planner.lifecycle.types import JobCondition, JobStatus, Observed, Plan, Role
-from backupsync.planner.stragglers import remaining_budget
+from backupsync.planner.lifecycle.types.actions import Plan
+from backupsync.planner.lifecycle.types.observed import Observed, Role
+from backupsync.planner.lifecycle.types.status import JobCondition, JobStatus
+from backupsync.planner.stragglers.remediation_history import remaining_budget
 from backupsync.protocol.status_fields import AppliedRule, JobTime
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.k8s.kinds import Key

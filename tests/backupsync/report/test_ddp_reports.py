@@ -13,7 +13,7 @@ from backupsync import reasons
 from backupsync.analysis.metrics.window_builder import WindowBuilder
 from backupsync.ddp.totals import SkipTotals, describe_saving
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
 from backupsync.protocol.status_fields import Hang
 from backupsync.report import from_trace, read_report

@@ -6,7 +6,7 @@ from kubernetes_fakes.pod_rendering import context_of, environment, render, reso
 from pydantic import ValidationError
 
 from backupsync.planner.kube.template_validation import gpu_warnings
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.spec.job import JobSpec
 from backupsync_client.local.launch_config import Gpus

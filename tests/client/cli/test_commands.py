@@ -12,7 +12,7 @@ from documents import manifest_text
 from message_facts import mentions
 from typer.testing import CliRunner
 
-from backupsync.planner.lifecycle.types import JobCondition, JobStatus
+from backupsync.planner.lifecycle.types.status import JobCondition, JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import parse_manifest
 from backupsync_client.cli.app import app

@@ -8,7 +8,7 @@ import yaml
 
 from backupsync.errors import BackupSyncError
 from backupsync.planner.kube.cluster_backend import expected_job
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import SkipPolicy, parse_manifest
 from backupsync_client.cli.job_source import JobOptions

@@ -8,7 +8,7 @@ import yaml
 from documents import manifest_text
 
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import parse_manifest
 from backupsync_client.cli.job_source import JobOptions

@@ -3,7 +3,7 @@
 from documents import job_document, training
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 
 JOBS = "/apis/backupsync.dev/v1alpha1/namespaces/team/backupsyncjobs"
 JOB = f"{JOBS}/digits"

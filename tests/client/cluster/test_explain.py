@@ -9,7 +9,7 @@ from message_facts import mentions
 from sample_runs.explanations import cluster_status_lines
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync_client.cluster import Client
 from backupsync_client.cluster.events import belongs_to_job
 from backupsync_client.cluster.explain import explain_pods

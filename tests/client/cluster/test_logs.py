@@ -5,7 +5,7 @@ import threading
 import pytest
 from message_facts import mentions
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.runtime.working_directory import NEW_ATTEMPT
 from backupsync_client.cluster import Invalid, NotFound
 from backupsync_client.cluster import logs as logs_module

@@ -2,7 +2,7 @@
 
 import json
 
-from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync_client.local.processes import ErrorShortener, error_output
 

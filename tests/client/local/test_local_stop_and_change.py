@@ -10,7 +10,7 @@ import psutil
 import pytest
 from message_facts import mentions
 
-from backupsync.planner.lifecycle.types import EmitEvent
+from backupsync.planner.lifecycle.types.actions import EmitEvent
 from backupsync.trace import Ended, Iteration, Resized, Resumed
 from backupsync_client.cli.local_backend import edit_spec
 from backupsync_client.local.aggregator_client import AggregatorClient, StatusPoller, UnreachableError

@@ -16,7 +16,7 @@ from sample_runs.explanations import local_lines
 from backupsync.analysis.memory_needs import MemoryNeeds
 from backupsync.analysis.waiting.slow_workers import SlowWorker
 from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
-from backupsync.planner.lifecycle.types import (
+from backupsync.planner.lifecycle.types.status import (
     AggregatorIntent,
     JobCondition,
     JobStatus,
@@ -24,7 +24,7 @@ from backupsync.planner.lifecycle.types import (
     RankHistory,
 )
 from backupsync.planner.lifecycle.types.time_account import TimeAccount
-from backupsync.planner.stragglers import RankRecord, StragglerHistory
+from backupsync.planner.stragglers.types import RankRecord, StragglerHistory
 from backupsync.protocol.control_api import AggregatorStatus, MemberStatus, ShardStatus
 from backupsync.reasons import Remark
 from backupsync.report import read_report

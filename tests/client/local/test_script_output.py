@@ -9,7 +9,7 @@ import pytest
 from documents import job_document
 from message_facts import mentions
 
-from backupsync.planner.lifecycle.types import JobStatus, MemberIntent
+from backupsync.planner.lifecycle.types.status import JobStatus, MemberIntent
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import BackupSyncJob
 from backupsync_client.local.events import Snapshot

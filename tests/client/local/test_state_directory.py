@@ -7,7 +7,7 @@ import pytest
 from documents import manifest_text
 
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import AggregatorIntent, JobStatus
+from backupsync.planner.lifecycle.types.status import AggregatorIntent, JobStatus
 from backupsync.runtime.atomic_files import write_atomically
 from backupsync.spec import parse_manifest
 from backupsync_client.local import checkpoint_ownership

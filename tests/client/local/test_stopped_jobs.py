@@ -9,7 +9,7 @@ from msgspec import UNSET, structs
 from typer.testing import CliRunner
 
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.spec import BackupSyncJob
 from backupsync_client.cli.app import app
 from backupsync_client.local import checkpoint_ownership

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from backupsync.planner.stragglers import Assessment, Remediation, StragglerHistory, WorkerHealth
+from backupsync.planner.stragglers.types import Assessment, Remediation, StragglerHistory, WorkerHealth
 from backupsync.spec import StragglerSpec
 from backupsync_client.simulate import straggler_rules
 from backupsync_client.simulate.comparison import FIRST_SEED, Setting, simulate

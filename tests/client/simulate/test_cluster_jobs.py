@@ -5,7 +5,8 @@ from msgspec import structs
 
 from backupsync.inject import Profile
 from backupsync.planner.lifecycle import plan
-from backupsync.planner.lifecycle.types import ReplicaId, Start, Stop
+from backupsync.planner.lifecycle.types.actions import Start, Stop
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.spec import RunPolicy, StragglerSpec
 from backupsync_client.simulate.cluster import backend, simulation
 from backupsync_client.simulate.cluster.job import Job

@@ -1,6 +1,6 @@
 """The simulated cluster's slots, quota, competing pods, autoscaler and image pulls."""
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync_client.simulate.cluster.scheduler import Cluster, CompetingPod, Node, Pod, Scheduler
 
 

@@ -13,7 +13,8 @@ from message_facts import mentions
 from msgspec import UNSET
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync_operator.controller.checkpoint_claims import claim_problem, parse_quantity
 from backupsync_operator.controller.child_objects import ChildObjects

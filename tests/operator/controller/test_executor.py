@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 from kubernetes_fakes.pod_rendering import context_of
 
-from backupsync.planner.lifecycle.types import JobStatus, Plan, ReplicaId, Role, Stop
+from backupsync.planner.lifecycle.types.actions import Plan, Stop
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync_operator.controller.executor import Executor, _grace_seconds
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.status.writer import JobRecord

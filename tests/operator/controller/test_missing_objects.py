@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from message_facts import mentions
 
-from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
 from backupsync_operator.controller.claim_diagnosis import explain_config_map
 from backupsync_operator.k8s.pod_observer import EVENT_READ_SECONDS, PodEvents
 

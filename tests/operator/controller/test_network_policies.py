@@ -10,7 +10,7 @@ from kubernetes_fakes.operator_cluster import forever, job
 from kubernetes_fakes.pod_rendering import context_of
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync_operator.controller import network_policies
 from backupsync_operator.render import network_policy, pod
 

@@ -7,7 +7,7 @@ from documents import terminated
 from kubernetes_fakes.operator_cluster import forever, job
 from kubernetes_fakes.pod_rendering import context_of, environment
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync_operator import render
 from backupsync_operator.render import project

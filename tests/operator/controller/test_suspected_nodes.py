@@ -7,7 +7,8 @@ from documents import Object
 from kubernetes_fakes.pod_rendering import context_of
 
 from backupsync.planner.kube.suspicions import StoredSuspicion
-from backupsync.planner.lifecycle.types import JobStatus, MemberIntent, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus, MemberIntent
 from backupsync.planner.stragglers.remediation_history import MAX_NODES
 from backupsync_operator.controller.suspected_nodes import suspects
 from backupsync_operator.k8s.nodes import KARPENTER_LABEL

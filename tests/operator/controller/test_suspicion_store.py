@@ -20,7 +20,7 @@ from backupsync.planner.kube.suspicions import (
     read_suspicions,
     with_cleared,
 )
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.planner.stragglers.remediation_history import with_suspicion
 from backupsync_operator.controller.suspected_nodes import SuspicionStore
 from backupsync_operator.k8s.api import Api

@@ -10,7 +10,7 @@ import pytest
 from backupsync.planner.kube.names import pod_name, replica_labels
 from backupsync.planner.kube.pod_status import unsuitable_image
 from backupsync.planner.lifecycle.state.descriptions import describe_exit
-from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
 from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.runtime.logs import formatter

@@ -4,7 +4,7 @@ import pytest
 from simulations.simulated_backend import World
 
 from backupsync.planner.lifecycle.roles.pending_pods import SETTLING_SECONDS
-from backupsync.planner.lifecycle.types import EmitEvent
+from backupsync.planner.lifecycle.types.actions import EmitEvent
 from backupsync_operator.k8s.pod_observer import cause
 
 

@@ -7,7 +7,8 @@ import pytest
 from kubernetes_fakes.pod_rendering import context_of
 from msgspec import structs
 
-from backupsync.planner.lifecycle.types import JobStatus, Replica, ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync_operator.kueue.admission import needed_pods_run
 

@@ -10,7 +10,8 @@ from monitoring.fake_prometheus import Handler
 from monitoring.prometheus_connection import ASKED, HEALTHY, Connection, plain, run
 from tools import self_signed
 
-from backupsync_operator.prometheus import PrometheusClient, SampleSource
+from backupsync_operator.prometheus.client import PrometheusClient
+from backupsync_operator.prometheus.poller import SampleSource
 
 # ---- credentials
 

@@ -15,10 +15,9 @@ from monitoring.metrics_page import BUSY, page
 from monitoring.prometheus_connection import ASKED, HEALTHY, PAGE, Connection, plain, run
 from waiting import until
 
-from backupsync.planner.stragglers import Samples
-from backupsync_operator.prometheus import PrometheusClient, SampleSource, Server
-from backupsync_operator.prometheus.client import MAX_RESPONSE_BYTES
-from backupsync_operator.prometheus.poller import MAX_CONCURRENT_QUERIES, OUTAGE_THRESHOLD
+from backupsync.planner.stragglers.samples import Samples
+from backupsync_operator.prometheus.client import MAX_RESPONSE_BYTES, PrometheusClient, Server
+from backupsync_operator.prometheus.poller import MAX_CONCURRENT_QUERIES, OUTAGE_THRESHOLD, SampleSource
 from backupsync_operator.prometheus.queries import parse_response
 
 WINDOW = "backupsync_window_id"

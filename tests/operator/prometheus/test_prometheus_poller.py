@@ -9,10 +9,11 @@ from msgspec import structs
 from waiting import until
 
 from backupsync.errors import BackupSyncError
-from backupsync.planner.stragglers import Samples, unusable_samples
+from backupsync.planner.stragglers.samples import Samples, unusable_samples
 from backupsync_operator.k8s.kinds import Key
-from backupsync_operator.prometheus import JobQuery, PrometheusPoller, Server, server_of
-from backupsync_operator.prometheus.poller import relevant_fields
+from backupsync_operator.prometheus.client import Server, server_of
+from backupsync_operator.prometheus.poller import PrometheusPoller, relevant_fields
+from backupsync_operator.prometheus.queries import JobQuery
 from backupsync_operator.settings import Settings
 
 KEY = Key("lab", "digits")

@@ -24,11 +24,13 @@ from tools import self_signed, tool
 from web_server import WebServer
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
-from backupsync.planner.stragglers import Samples
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
+from backupsync.planner.stragglers.samples import Samples
 from backupsync_operator.controller.job_spec import job_of
-from backupsync_operator.prometheus import JobQuery, PrometheusClient, SampleSource, Server
-from backupsync_operator.prometheus.queries import promql
+from backupsync_operator.prometheus.client import PrometheusClient, Server
+from backupsync_operator.prometheus.poller import SampleSource
+from backupsync_operator.prometheus.queries import JobQuery, promql
 from backupsync_operator.render import Images, JobContext, pod
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 

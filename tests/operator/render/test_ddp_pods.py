@@ -8,7 +8,8 @@ from kubernetes_fakes.pod_rendering import container, context_of, environment, r
 
 from backupsync import reasons
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import JobStatus, MemberIntent, Replacement, ReplicaId, WorkerGroup
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus, MemberIntent, Replacement, WorkerGroup
 from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of

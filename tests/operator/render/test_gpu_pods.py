@@ -6,7 +6,8 @@ import pytest
 from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 from msgspec import UNSET
 
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime import clean_stop
 from backupsync_operator.render import pod

@@ -3,7 +3,7 @@
 import pytest
 from kubernetes_fakes.pod_rendering import environment, render
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import AggregatorLaunch, PodGracePeriods
 
 FIELD = "terminationGracePeriodSeconds"

@@ -7,7 +7,7 @@ import pytest
 from kubernetes_fakes.operator_cluster import settings
 from kubernetes_fakes.pod_rendering import container, context_of, resource
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync_operator.controller.job_spec import InvalidSpec, job_of, pinned_images
 from backupsync_operator.render import Images, pod
 from backupsync_worker.bootstrap import REQUIREMENTS_VARIABLE

@@ -8,7 +8,7 @@ import yaml
 from kubernetes_fakes.pod_rendering import container, context_of
 
 from backupsync.analysis.memory_needs import ContainerMemory, MemoryNeeds
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync_operator.k8s.informer_cache import strip_unused_fields
 from backupsync_operator.k8s.kinds import PODS
 from backupsync_operator.k8s.pod_observer import replicas

@@ -7,7 +7,7 @@ from kubernetes_fakes.operator_cluster import settings
 from kubernetes_fakes.pod_rendering import container, context_of, environment, resource
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import AggregatorLaunch, ShardLaunch
 from backupsync_operator.controller.job_spec import job_of, pinned_images
 from backupsync_operator.render import Images, pod, project

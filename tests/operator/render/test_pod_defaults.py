@@ -10,7 +10,8 @@ from kubernetes_fakes.pod_rendering import container, context_of, environment
 
 from backupsync.errors import BackupSyncError
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import JobStatus, MemberIntent, ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import JobStatus, MemberIntent
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync_operator.render import pod
 from backupsync_operator.render.pod_defaults import PodDefaults

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from kubernetes_fakes.pod_rendering import context_of, repelled_by
 
-from backupsync.planner.lifecycle.types import JobStatus, MemberIntent, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus, MemberIntent
 from backupsync_operator.k8s.nodes import CONTROL_PLANE, CORDON, is_single_node
 from backupsync_operator.render import pod
 from backupsync_operator.render.scheduling import avoid_nodes, avoid_pods

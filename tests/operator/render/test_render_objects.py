@@ -9,7 +9,8 @@ from kubernetes_fakes.pod_rendering import container, context_of, environment, r
 from backupsync.checkpoints.state_dict_keys import source_field
 from backupsync.planner.kube import names
 from backupsync.planner.kube.checkpoint_storage import checkpoint_location, path_problem
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync_operator.controller.job_spec import InvalidSpec

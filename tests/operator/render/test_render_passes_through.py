@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from kubernetes_fakes.pod_rendering import container, render
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 
 KEYS = st.sampled_from(
     ["nodeSelector", "affinity", "tolerations", "priorityClassName", "schedulerName",

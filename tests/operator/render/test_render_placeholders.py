@@ -9,7 +9,8 @@ from kubernetes_fakes.pod_rendering import context_of, repelled_by
 
 from backupsync.planner.kube import names
 from backupsync.planner.kube.checkpoint_storage import aggregator_storage
-from backupsync.planner.lifecycle.types import JobStatus, Relocation, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus, Relocation
 from backupsync_operator.k8s.nodes import CORDON
 from backupsync_operator.render import budgets, pod, services
 from backupsync_operator.render.placeholders import placeholder_pod

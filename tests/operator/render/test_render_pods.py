@@ -7,7 +7,7 @@ import pytest
 from kubernetes_fakes.pod_rendering import container, context_of, environment, render
 from msgspec import json as msgjson
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import STORAGE_VARIABLE, AggregatorLaunch, ShardLaunch, WorkerLaunch
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.render import pod

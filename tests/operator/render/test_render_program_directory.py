@@ -3,7 +3,7 @@
 import pytest
 from kubernetes_fakes.pod_rendering import container, render
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 
 MOUNTS = [{"name": "program", "mountPath": "/program"}]
 

@@ -19,14 +19,13 @@ from pydantic import ValidationError
 
 from backupsync.planner.kube import names
 from backupsync.planner.kube.template_validation import check_fields, template_warnings
-from backupsync.planner.lifecycle.types import (
+from backupsync.planner.lifecycle.types.actions import Plan
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import (
     AggregatorIntent,
     JobStatus,
     MemberIntent,
-    Plan,
     RankHistory,
-    Replica,
-    ReplicaId,
     ShardIntent,
 )
 from backupsync.protocol.control_api import AggregatorStatus, PartStatus, ShardStatus

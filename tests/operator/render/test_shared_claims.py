@@ -15,7 +15,8 @@ from backupsync.planner.kube.shared_claims import (
     conflicts,
     permission_warnings,
 )
-from backupsync.planner.lifecycle.types import Relocation, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import Relocation
 from backupsync_client.cli.validation import check_job
 from backupsync_operator.controller.job_spec import InvalidSpec
 from backupsync_operator.render import pod, project

@@ -9,7 +9,7 @@ from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from kubernetes_fakes.pod_rendering import context_of, environment, resource, without_launch
 
 from backupsync.planner.kube import names
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import AggregatorLaunch
 from backupsync_operator.controller.job_spec import job_of, resolve_shards
 from backupsync_operator.k8s.kinds import Key

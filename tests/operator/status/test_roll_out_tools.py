@@ -6,7 +6,7 @@ import pytest
 from gitops_page import argo_health, verdict
 from simulations.simulated_backend import World
 
-from backupsync.planner.lifecycle.types import Rejection, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
 from backupsync_operator.render import Images
 from backupsync_operator.status.builder import StatusInputs, rejected_conditions, status_of
 

@@ -16,40 +16,42 @@ from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
 from backupsync.planner.kube.job_status import time_of
 from backupsync.planner.lifecycle import must_persist, plan, strip_metrics
 from backupsync.planner.lifecycle.state.plan_builder import with_condition
-from backupsync.planner.lifecycle.types import (
+from backupsync.planner.lifecycle.types.observed import Observed, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.quota_order import QuotaWait
+from backupsync.planner.lifecycle.types.status import (
     AggregatorIntent,
     AggregatorMove,
     CrashNode,
+    DefaultShards,
     Downtime,
+    GroupCrash,
     JobCondition,
     JobStatus,
     MemberIntent,
     Migration,
-    Observed,
     RankHistory,
     Relocation,
     Replacement,
-    Replica,
-    ReplicaId,
     RestartIntent,
     ScriptWait,
     ShardIntent,
     SlowAggregatorState,
     StartTimer,
+    VolumeHolder,
     WorkerGroup,
 )
-from backupsync.planner.lifecycle.types.quota_order import QuotaWait
-from backupsync.planner.lifecycle.types.status import DefaultShards, GroupCrash, VolumeHolder
 from backupsync.planner.lifecycle.types.time_account import TimeAccount
-from backupsync.planner.stragglers import (
+from backupsync.planner.stragglers.samples import Samples, WorkerSample
+from backupsync.planner.stragglers.types import (
+    BreakEvenHistory,
+    FollowUp,
     NodeSuspicion,
+    ProgressMark,
     RankRecord,
     RemediationRecord,
-    Samples,
+    RoomWait,
     StragglerHistory,
-    WorkerSample,
 )
-from backupsync.planner.stragglers.types import BreakEvenHistory, FollowUp, ProgressMark, RoomWait
 from backupsync.protocol.control_api import (
     AggregatorStatus,
     AggregatorTiming,

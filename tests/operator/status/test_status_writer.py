@@ -8,7 +8,7 @@ import pytest
 from documents import merged
 from msgspec import structs
 
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.status.writer import JobRecord, StatusWriter

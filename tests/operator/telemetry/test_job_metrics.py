@@ -7,27 +7,19 @@ from kubernetes_fakes.pod_rendering import resource
 from msgspec import structs
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.types import (
-    JobCondition,
-    JobStatus,
-    MemberIntent,
-    Observed,
-    Plan,
-    Rejection,
-    Replica,
-    ReplicaId,
-    RuleChoice,
-)
+from backupsync.planner.lifecycle.types.actions import Plan
+from backupsync.planner.lifecycle.types.observed import Observed, Rejection, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobCondition, JobStatus, MemberIntent, RuleChoice
 from backupsync.planner.lifecycle.types.time_account import TimeAccount
-from backupsync.planner.stragglers import (
+from backupsync.planner.stragglers.types import (
     Assessment,
+    BreakEvenHistory,
     RankRecord,
     Remediation,
     RemediationRecord,
     StragglerHistory,
     WorkerHealth,
 )
-from backupsync.planner.stragglers.types import BreakEvenHistory
 from backupsync.spec import StragglerRule
 from backupsync_operator.controller.job_spec import job_of
 from backupsync_operator.k8s.kinds import Key

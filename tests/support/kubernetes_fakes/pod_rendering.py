@@ -11,7 +11,8 @@ pytest.importorskip("kopf", reason="needs the extra `operator`")
 
 from backupsync.planner.kube import names
 from backupsync.planner.kube.names import ROLE_LABEL
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.launch_config import AggregatorLaunch, ShardLaunch, WorkerLaunch, from_environment
 from backupsync_operator.controller.job_spec import job_of
 from backupsync_operator.render import Images, JobContext, pod

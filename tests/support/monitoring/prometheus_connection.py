@@ -7,8 +7,10 @@ from typing import Any
 
 from aiohttp import web
 
-from backupsync.planner.stragglers import Samples
-from backupsync_operator.prometheus import JobQuery, PrometheusClient, SampleSource, Server
+from backupsync.planner.stragglers.samples import Samples
+from backupsync_operator.prometheus.client import PrometheusClient, Server
+from backupsync_operator.prometheus.poller import SampleSource
+from backupsync_operator.prometheus.queries import JobQuery
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 from monitoring.fake_prometheus import FakePrometheus, Handler, scraped
 from monitoring.metrics_page import page

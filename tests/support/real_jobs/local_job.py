@@ -21,7 +21,7 @@ import yaml
 from documents import job_document
 from waiting import runs
 
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.trace import Line, read_trace
 from backupsync_client.local.state_directory import JobDirectory
 

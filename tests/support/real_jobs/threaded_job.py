@@ -17,7 +17,7 @@ import pytest
 
 from backupsync.errors import BackupSyncError
 from backupsync.inject import load_profile
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch, control_token
 from backupsync.spec import load_manifest

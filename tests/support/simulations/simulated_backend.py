@@ -11,24 +11,19 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.planner.lifecycle import plan
-from backupsync.planner.lifecycle.types import (
+from backupsync.planner.lifecycle.types.actions import (
     Action,
     Delete,
     EmitEvent,
-    JobStatus,
-    Observed,
-    Placeholder,
     Plan,
-    RankHistory,
-    Rejection,
-    Replica,
-    ReplicaId,
     SendDesired,
     Start,
     Stop,
 )
+from backupsync.planner.lifecycle.types.observed import Observed, Placeholder, Rejection, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus, RankHistory
 from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
-from backupsync.planner.stragglers import Samples
+from backupsync.planner.stragglers.samples import Samples
 from backupsync.protocol.control_api import TERMINATED, AggregatorStatus, Desired
 from backupsync.runtime.exit_codes import ExitKind, kind_of
 from backupsync.spec import BackupSyncJob

@@ -15,8 +15,9 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.analysis.waiting.slow_workers import SlowWorker
-from backupsync.planner.lifecycle.types import Rejection, Start, Stop
-from backupsync.planner.stragglers import Samples
+from backupsync.planner.lifecycle.types.actions import Start, Stop
+from backupsync.planner.lifecycle.types.observed import Rejection
+from backupsync.planner.stragglers.samples import Samples
 from backupsync.protocol.control_api import SHARD_LOST, TERMINATED
 from backupsync_aggregator.checkpoints.interval import PREEMPTION_WINDOW_SECONDS
 from backupsync_operator.controller import aggregator_poller

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import count
 
 from backupsync.planner.lifecycle.roles.recovery.failures import LOST_POD_SECONDS
-from backupsync.planner.lifecycle.types import EmitEvent, Stop
+from backupsync.planner.lifecycle.types.actions import EmitEvent, Stop
 from backupsync.planner.moves import MAX_RETRY_SECONDS
 from backupsync.runtime.formatting import format_count
 from simulations.simulated_cluster import CORDON, LOST_SECONDS, SCRAPE_SECONDS, DdpJob, OnCluster, ProgramJob

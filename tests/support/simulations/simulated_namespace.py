@@ -6,7 +6,8 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.planner.kube.job_status import time_of
-from backupsync.planner.lifecycle.types import Action, Observed, Rejection, Start
+from backupsync.planner.lifecycle.types.actions import Action, Start
+from backupsync.planner.lifecycle.types.observed import Observed, Rejection
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller.namespace_jobs import NamespaceTracker
 from backupsync_operator.k8s.kinds import Key

@@ -4,7 +4,8 @@ from typing import Any
 
 from msgspec import structs
 
-from backupsync.planner.lifecycle.types import Action, Observed, ReplicaId, Start
+from backupsync.planner.lifecycle.types.actions import Action, Start
+from backupsync.planner.lifecycle.types.observed import Observed, ReplicaId
 from simulations.simulated_backend import World
 from simulations.simulated_failover import MirroredWorld
 

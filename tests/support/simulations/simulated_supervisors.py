@@ -9,7 +9,8 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.ddp.supervisors import Supervisors
-from backupsync.planner.lifecycle.types import Rejection, ReplicaId, Start
+from backupsync.planner.lifecycle.types.actions import Start
+from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
 from backupsync.protocol.wire import ddp_messages as wire
 from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, RankFailure, format_rank_failure
 from simulations.simulated_backend import World

@@ -5,8 +5,9 @@ from typing import Any
 
 from msgspec import structs
 
-from backupsync.planner.lifecycle.types import EmitEvent, Plan, ReplicaId, Stop
-from backupsync.planner.stragglers import Samples, WorkerSample
+from backupsync.planner.lifecycle.types.actions import EmitEvent, Plan, Stop
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.stragglers.samples import Samples, WorkerSample
 from simulations.simulated_backend import World
 
 SECONDS = 10.0

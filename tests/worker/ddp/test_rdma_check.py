@@ -15,7 +15,7 @@ from message_facts import mentions
 from msgspec import structs
 from real_jobs.device_files import restrict_to_other_group, without_capabilities
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import NODE_VARIABLE, WorkerLaunch
 from backupsync_worker.ddp.launch import rdma_check
 from backupsync_worker.ddp.launch.rank_files import RankFiles

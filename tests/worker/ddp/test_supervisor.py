@@ -9,7 +9,7 @@ from message_facts import mentions
 from msgspec import UNSET, structs
 from waiting import eventually
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.protocol.wire.frames import encode
 from backupsync.protocol.wire.messages import RefusalCode, Refused

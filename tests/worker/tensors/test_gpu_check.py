@@ -10,7 +10,7 @@ from msgspec import structs
 from real_jobs.device_files import restrict_to_other_group, without_capabilities
 
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, UNUSABLE_GPU, Exit
 from backupsync_worker.ddp.launch import launcher

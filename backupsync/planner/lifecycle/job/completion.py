@@ -9,8 +9,8 @@ from backupsync.planner.lifecycle.roles.pending_pods import describe_pending, li
 from backupsync.planner.lifecycle.roles.recovery import failures
 from backupsync.planner.lifecycle.roles.recovery.start_failures import describe_start_failure
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Delete, Replica
-from backupsync.planner.lifecycle.types.actions import DRAIN_SECONDS
+from backupsync.planner.lifecycle.types.actions import DRAIN_SECONDS, Delete
+from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.protocol.control_api import AggregatorStatus, JobOutcome
 from backupsync.runtime.formatting import join_clauses
 

@@ -25,8 +25,8 @@ from backupsync.planner.lifecycle.roles.sharding.shard_redundancy import (
 from backupsync.planner.lifecycle.state.backoff import RESET_RULE
 from backupsync.planner.lifecycle.state.descriptions import on_node
 from backupsync.planner.lifecycle.state.plan_builder import ConditionValue, PlanBuilder
-from backupsync.planner.lifecycle.types import JobCondition, RankHistory, Rejection
-from backupsync.planner.lifecycle.types.status import ConditionStatus
+from backupsync.planner.lifecycle.types.observed import Rejection
+from backupsync.planner.lifecycle.types.status import ConditionStatus, JobCondition, RankHistory
 from backupsync.protocol.control_api import AggregatorStatus, SplitChoice
 from backupsync.runtime.formatting import format_count, format_ranks, join_clauses
 

@@ -11,7 +11,9 @@ from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.aggregator import allocate_epoch, can_restart, check_resumable
 from backupsync.planner.lifecycle.roles.membership import wait_for_backoff
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import JobKey, Role, Start
+from backupsync.planner.lifecycle.types.actions import Start
+from backupsync.planner.lifecycle.types.observed import Role
+from backupsync.planner.lifecycle.types.status import JobKey
 from backupsync.protocol.control_api import SHARD_LOST, AggregatorStatus
 
 _CONDITION: Final = "KeyMismatch"

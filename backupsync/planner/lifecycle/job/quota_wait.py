@@ -20,7 +20,7 @@ from backupsync.planner.lifecycle.roles.sharding.shard_nodes import shards_await
 from backupsync.planner.lifecycle.roles.sharding.shard_room import is_making_room
 from backupsync.planner.lifecycle.roles.sharding.shards import assign_shards
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica
+from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.planner.lifecycle.types.quota_order import (
     NamespaceJob,
     QuotaWait,

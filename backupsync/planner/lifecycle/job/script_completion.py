@@ -15,8 +15,9 @@ from backupsync.planner.lifecycle.roles.aggregator_desired_state import bump_gen
 from backupsync.planner.lifecycle.roles.recovery.failures import EXIT_GRACE_SECONDS
 from backupsync.planner.lifecycle.state.descriptions import MESSAGE_LIMIT, describe_exit, name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import NODE_RESTARTED, MemberIntent, Replica, ScriptWait
 from backupsync.planner.lifecycle.types.actions import DRAIN_SECONDS
+from backupsync.planner.lifecycle.types.observed import NODE_RESTARTED, Replica
+from backupsync.planner.lifecycle.types.status import MemberIntent, ScriptWait
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit, ExitKind, killed_by
 from backupsync.runtime.formatting import join_clauses, name_workers

@@ -13,8 +13,7 @@ from backupsync.planner.lifecycle.roles.aggregator import allocate_epoch, can_re
 from backupsync.planner.lifecycle.roles.aggregator_desired_state import request_shutdown, send_desired
 from backupsync.planner.lifecycle.state.backoff import map_histories, reset_backoff
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
-from backupsync.planner.lifecycle.types import DefaultShards, JobStatus
-from backupsync.planner.lifecycle.types.status import Halt
+from backupsync.planner.lifecycle.types.status import DefaultShards, Halt, JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 
 

@@ -19,8 +19,8 @@ from backupsync.planner.lifecycle.moves.new_pods import (
 from backupsync.planner.lifecycle.roles.aggregator import durable
 from backupsync.planner.lifecycle.roles.recovery.failures import node_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Placeholder, Relocation, Role
-from backupsync.planner.lifecycle.types.status import RelocationStage
+from backupsync.planner.lifecycle.types.observed import Placeholder, Role
+from backupsync.planner.lifecycle.types.status import Relocation, RelocationStage
 from backupsync.planner.moves import Cause, Move, NewPod, Stage, TakeOver, Withdraw
 
 

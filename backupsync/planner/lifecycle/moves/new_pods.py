@@ -8,7 +8,7 @@ from backupsync.planner.lifecycle.moves.straggler_rule import measured_start
 from backupsync.planner.lifecycle.roles.aggregator import briefly_silent
 from backupsync.planner.lifecycle.state.descriptions import describe_exit, name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica, ReplicaId, Role
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId, Role
 from backupsync.planner.moves import (
     POLICIES,
     Cause,

@@ -14,7 +14,8 @@ from backupsync.planner.lifecycle.roles.membership import replace_worker
 from backupsync.planner.lifecycle.roles.recovery.start_failures import new_workers_may_fail
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.planner.rejections import QuotaRefusal
 from backupsync.planner.stragglers.break_even_records import STANDS_OUT
 from backupsync.planner.stragglers.surges import waiting_for, with_retry, with_room_wait

@@ -33,7 +33,7 @@ from backupsync.planner.lifecycle.roles.sharding.shard_nodes import (
 from backupsync.planner.lifecycle.roles.sharding.shards import allocate_shard, candidate_for
 from backupsync.planner.lifecycle.state.descriptions import describe_lost_node, name_of, on_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import ShardIntent
+from backupsync.planner.lifecycle.types.status import ShardIntent
 from backupsync.planner.moves import (
     MAX_RETRY_SECONDS,
     POLICIES,

@@ -11,8 +11,9 @@ from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.moves.aggregator_move import why_aggregator_stays
 from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_paused
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import AggregatorMove, Replica, SlowAggregatorState
 from backupsync.planner.lifecycle.types.changes import takes_fields_of
+from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.status import AggregatorMove, SlowAggregatorState
 from backupsync.planner.moves import BudgetRefusal, budget_refusal
 from backupsync.planner.stragglers import break_even
 from backupsync.planner.stragglers.break_even import PRICE_MULTIPLE

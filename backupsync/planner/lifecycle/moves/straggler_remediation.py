@@ -22,18 +22,17 @@ from backupsync.planner.lifecycle.roles.recovery.start_failures import (
 )
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent
+from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.planner.moves import RUNNING_FACTOR
-from backupsync.planner.stragglers import (
+from backupsync.planner.stragglers.assess import assess
+from backupsync.planner.stragglers.samples import Samples, unusable_samples
+from backupsync.planner.stragglers.types import (
+    BreakEvenHistory,
     JobView,
     MemberView,
     Remediation,
-    Samples,
     StragglerHistory,
-    assess,
-    unusable_samples,
 )
-from backupsync.planner.stragglers.types import BreakEvenHistory
 from backupsync.spec import StragglerMode, StragglerRule
 
 PAUSE_ANNOTATION: Final = "backupsync.dev/pause-stragglers"

@@ -7,7 +7,8 @@ from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.ddp.workers import why_stop_loses
 from backupsync.planner.lifecycle.roles.pending_pods import SLOW_REASONS
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica, RuleChoice, StartTimer
+from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.status import RuleChoice, StartTimer
 from backupsync.spec import Mode, StragglerMode, StragglerRule
 from backupsync.spec.defaults import MODE_PATH
 

@@ -25,7 +25,8 @@ from backupsync.planner.lifecycle.roles.ddp.workers import saves_on_sigterm
 from backupsync.planner.lifecycle.roles.membership import nodes_to_avoid, with_candidate
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent, Migration, Replica
+from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.status import MemberIntent, Migration
 from backupsync.planner.moves import Cause, Move, NewPod, Stage, Withdraw
 from backupsync.runtime.formatting import format_ranks, name_workers
 

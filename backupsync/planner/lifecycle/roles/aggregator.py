@@ -17,7 +17,8 @@ from backupsync.planner.lifecycle.roles.sharding.default_shards import give_up_s
 from backupsync.planner.lifecycle.state.backoff import FailureKind
 from backupsync.planner.lifecycle.state.descriptions import name_of, on_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import NODE_RESTARTED, Replica, Start
+from backupsync.planner.lifecycle.types.actions import Start
+from backupsync.planner.lifecycle.types.observed import NODE_RESTARTED, Replica
 from backupsync.planner.lifecycle.types.replica_messages import Fact
 from backupsync.protocol.control_api import SHARD_LOST, TERMINATED
 from backupsync.runtime.exit_codes import COUPLES_TENSORS, Exit, ExitKind

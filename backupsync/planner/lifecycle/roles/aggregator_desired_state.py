@@ -7,7 +7,8 @@ from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.ddp.supervisors import desired_group
 from backupsync.planner.lifecycle.roles.pending_pods import list_pending
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica, SendDesired
+from backupsync.planner.lifecycle.types.actions import SendDesired
+from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.protocol.control_api import Desired, DesiredMember, DesiredShard, JobOutcome, LiveSettings
 
 RESEND_SECONDS = 2.0

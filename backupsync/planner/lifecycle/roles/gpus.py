@@ -11,8 +11,9 @@ from typing import Final
 from backupsync import reasons
 from backupsync.planner.lifecycle.state.descriptions import describe_exit, name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent, Replica
+from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.planner.lifecycle.types.replica_messages import Fact, facts_in
+from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import suggestions

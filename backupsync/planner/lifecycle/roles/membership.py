@@ -10,17 +10,10 @@ from backupsync.planner.lifecycle.roles.sharding.default_shards import has_defau
 from backupsync.planner.lifecycle.state.backoff import delay_after, history_of, with_history
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import (
-    JobStatus,
-    MemberIntent,
-    Replica,
-    ReplicaId,
-    RestartIntent,
-    ShardIntent,
-    Start,
-)
-from backupsync.planner.lifecycle.types.actions import STOP_GRACE_SECONDS
+from backupsync.planner.lifecycle.types.actions import STOP_GRACE_SECONDS, Start
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
 from backupsync.planner.lifecycle.types.replica_messages import Fact
+from backupsync.planner.lifecycle.types.status import JobStatus, MemberIntent, RestartIntent, ShardIntent
 from backupsync.planner.stragglers.remediation_history import suspect_nodes
 from backupsync.runtime.exit_codes import Exit
 

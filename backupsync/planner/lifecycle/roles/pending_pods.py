@@ -10,7 +10,7 @@ from backupsync.planner.lifecycle.roles.membership import give_way
 from backupsync.planner.lifecycle.roles.sharding.default_shards import has_default_shards, is_default_shard
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Rejection, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Rejection, Replica, ReplicaId
 from backupsync.planner.lifecycle.types.quota_order import describe_wait
 from backupsync.planner.lifecycle.types.replica_messages import Fact, without_preemption
 from backupsync.planner.lifecycle.types.status import VolumeHolder

@@ -7,7 +7,7 @@ from backupsync.analysis.memory_needs import MemoryNeeds
 from backupsync.planner.lifecycle.roles.sharding.default_shards import requests_estimated_memory
 from backupsync.planner.lifecycle.state.descriptions import describe_exit
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica
+from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.planner.lifecycle.types.replica_messages import Fact
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import ExitKind

@@ -6,8 +6,9 @@ from operator import attrgetter
 from typing import Literal, Unpack
 
 from backupsync.planner.lifecycle import structs
-from backupsync.planner.lifecycle.types import JobStatus, RankHistory, Role
 from backupsync.planner.lifecycle.types.changes import RankHistoryChanges
+from backupsync.planner.lifecycle.types.observed import Role
+from backupsync.planner.lifecycle.types.status import JobStatus, RankHistory
 from backupsync.planner.moves import RESTART_BACKOFF
 
 POD_SECONDS = 10.0

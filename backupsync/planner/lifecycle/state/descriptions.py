@@ -4,17 +4,9 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import Final
 
-from backupsync.planner.lifecycle.types import (
-    Action,
-    Delete,
-    EmitEvent,
-    JobStatus,
-    Replica,
-    ReplicaId,
-    SendDesired,
-    Start,
-    Stop,
-)
+from backupsync.planner.lifecycle.types.actions import Action, Delete, EmitEvent, SendDesired, Start, Stop
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import Desired
 from backupsync.protocol.status_fields import AppliedRule
 from backupsync.runtime.crash_output import HANG_PREFIX

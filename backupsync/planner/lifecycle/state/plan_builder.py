@@ -8,30 +8,30 @@ from backupsync import reasons
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.state.backoff import history_of, with_history
 from backupsync.planner.lifecycle.state.descriptions import SAVE_AND_EXIT, explain, name_of
-from backupsync.planner.lifecycle.types import (
+from backupsync.planner.lifecycle.types.actions import (
+    STOP_GRACE_SECONDS,
     Action,
-    AggregatorIntent,
     Delete,
     EmitEvent,
-    JobCondition,
-    JobStatus,
-    MemberIntent,
-    Observed,
     Plan,
-    RankHistory,
-    Replica,
-    ReplicaId,
-    Role,
     SendDesired,
-    ShardIntent,
     Start,
     Stop,
 )
-from backupsync.planner.lifecycle.types.actions import STOP_GRACE_SECONDS
 from backupsync.planner.lifecycle.types.changes import RankHistoryChanges, takes_fields_of
-from backupsync.planner.lifecycle.types.status import ConditionStatus, ConditionType
-from backupsync.planner.stragglers import Assessment
+from backupsync.planner.lifecycle.types.observed import Observed, Replica, ReplicaId, Role
+from backupsync.planner.lifecycle.types.status import (
+    AggregatorIntent,
+    ConditionStatus,
+    ConditionType,
+    JobCondition,
+    JobStatus,
+    MemberIntent,
+    RankHistory,
+    ShardIntent,
+)
 from backupsync.planner.stragglers.surges import abandon
+from backupsync.planner.stragglers.types import Assessment
 from backupsync.protocol.control_api import SHARD_LOST, TERMINATED, AggregatorStatus, MemberStatus
 from backupsync.runtime.exit_codes import Exit, ExitKind
 from backupsync.spec import BackupSyncJob, BelowQuorum, JobSpec, features

@@ -7,7 +7,7 @@ from msgspec import Struct, field
 from backupsync import reasons
 from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.planner.lifecycle.types.status import JobStatus
-from backupsync.planner.stragglers import Assessment
+from backupsync.planner.stragglers.types import Assessment
 from backupsync.protocol.control_api import Desired
 
 STOP_GRACE_SECONDS: Final = 10.0

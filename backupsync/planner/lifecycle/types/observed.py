@@ -10,7 +10,7 @@ from backupsync.planner.lifecycle.types import replica_messages
 from backupsync.planner.lifecycle.types.quota_order import NamespaceJobs
 from backupsync.planner.lifecycle.types.replica_messages import Fact, SaveFailure
 from backupsync.planner.rejections import QuotaRefusal, needs_an_edit, parse_quota_refusal
-from backupsync.planner.stragglers import Samples
+from backupsync.planner.stragglers.samples import Samples
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.runtime.termination_message import RankFailure, parse_rank_failure

@@ -14,7 +14,7 @@ from backupsync.analysis.memory_needs import MemoryNeeds
 from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.planner.lifecycle.types.quota_order import QuotaWait
 from backupsync.planner.lifecycle.types.time_account import TimeAccount
-from backupsync.planner.stragglers import StragglerHistory
+from backupsync.planner.stragglers.types import StragglerHistory
 from backupsync.planner.timestamps import Timestamp
 from backupsync.protocol.control_api import (
     SHARD_LOST,

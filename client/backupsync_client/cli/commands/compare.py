@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from backupsync.analysis.best_and_mean_metrics import Best
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.report import from_trace, read_report
 from backupsync.report.comparison import ComparedRun, Result, best, compare, disambiguate
 from backupsync.runtime.file_status import exists

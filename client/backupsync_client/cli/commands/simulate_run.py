@@ -10,7 +10,7 @@ from msgspec import structs
 from backupsync.errors import BackupSyncError
 from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.planner.lifecycle.roles.ddp.workers import why_stop_loses
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.runtime.formatting import format_count
 from backupsync.spec import JobSpec, Mode
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec

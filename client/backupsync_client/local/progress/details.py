@@ -9,8 +9,8 @@ from msgspec import structs
 from backupsync import reasons
 from backupsync.planner.kube.job_status import JobObservation, observed_status
 from backupsync.planner.lifecycle.state.descriptions import straggler_ranks
-from backupsync.planner.lifecycle.types import JobStatus
-from backupsync.planner.stragglers import WorkerHealth
+from backupsync.planner.lifecycle.types.status import JobStatus
+from backupsync.planner.stragglers.types import WorkerHealth
 from backupsync.runtime.file_status import exists
 from backupsync.runtime.formatting import format_count
 from backupsync.spec import BackupSyncJob

@@ -7,7 +7,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import SHARD_LOST, AggregatorStatus
 from backupsync.runtime.formatting import shorten
 from backupsync.spec import BackupSyncJob

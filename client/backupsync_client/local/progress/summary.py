@@ -12,7 +12,7 @@ from backupsync import reasons
 from backupsync.analysis.memory_needs import ContainerMemory
 from backupsync.checkpoints.layout import AVERAGED, BEST, MODEL
 from backupsync.ddp.totals import describe_saving
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.reasons import Remark
 from backupsync.report import Report
 from backupsync.report.comparison import RECENT_LOSS, Result

@@ -5,17 +5,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from backupsync.planner.lifecycle import plan
-from backupsync.planner.lifecycle.types import (
-    EmitEvent,
-    JobStatus,
-    Observed,
-    Rejection,
-    ReplicaId,
-    SendDesired,
-    Start,
-    Stop,
-)
-from backupsync.planner.stragglers import Samples
+from backupsync.planner.lifecycle.types.actions import EmitEvent, SendDesired, Start, Stop
+from backupsync.planner.lifecycle.types.observed import Observed, Rejection, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
+from backupsync.planner.stragglers.samples import Samples
 from backupsync_client.simulate.cluster.ddp_training import DdpTraining
 from backupsync_client.simulate.cluster.job import Job
 from backupsync_client.simulate.cluster.scheduler import Cluster, Pod, Scheduler

@@ -7,7 +7,7 @@ from msgspec import structs
 from typing_extensions import override
 
 from backupsync.ddp.supervisors import Supervisors
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.control_api import Desired, SupervisorStatus
 from backupsync.protocol.wire import ddp_messages as wire
 from backupsync.runtime.exit_codes import Exit

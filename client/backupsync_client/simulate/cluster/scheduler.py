@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.types import Rejection, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Rejection, Replica, ReplicaId
 from backupsync.planner.rejections import EXCEEDED_QUOTA
 
 SCALE_DOWN_SECONDS: Final = 600.0

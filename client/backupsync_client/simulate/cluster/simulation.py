@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import Struct, structs
 
 from backupsync.inject import Profile
-from backupsync.planner.stragglers import Samples
+from backupsync.planner.stragglers.samples import Samples
 from backupsync_client.simulate.cluster.backend import SCRAPE_SECONDS, Backend
 from backupsync_client.simulate.cluster.job import Job
 from backupsync_client.simulate.cluster.scheduler import Cluster

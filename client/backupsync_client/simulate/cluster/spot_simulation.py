@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from backupsync.analysis.mirrors import choose_mirrors
 from backupsync.checkpoints.background_write import LONGEST_DELAY_SECONDS
-from backupsync.planner.stragglers import Samples
+from backupsync.planner.stragglers.samples import Samples
 from backupsync.spec import WireSpec
 from backupsync_client.simulate.cluster.backend import Backend
 from backupsync_client.simulate.cluster.job import Job

@@ -8,7 +8,7 @@ from typing import Literal
 from typing_extensions import override
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.control_api import AggregatorStatus, Desired, MemberStatus, SupervisorStatus
 from backupsync.spec import BelowQuorum
 from backupsync_client.simulate.cluster.job import Job

@@ -8,7 +8,7 @@ from msgspec import UNSET
 from backupsync.analysis.metrics.window_builder import WindowBuilder
 from backupsync.analysis.waiting.parameter_server import GradientWaits, with_nodes
 from backupsync.analysis.waiting.totals import Finding, TimeBreakdown
-from backupsync.planner.stragglers import samples_of
+from backupsync.planner.stragglers.samples import samples_of
 from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
 from backupsync.protocol.status_fields import Hang
 from backupsync.trace import Ended, Evaluation, Gradient, Iteration, Membership, Traffic

@@ -6,7 +6,7 @@ from kubernetes_fakes.pod_rendering import container, context_of, environment, r
 from message_facts import mentions
 
 from backupsync.planner.kube.template_validation import template_warnings
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.launch_config import WorkerLaunch
 
 WORKER = ReplicaId("worker", 0, 1)

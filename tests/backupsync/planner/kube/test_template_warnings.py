@@ -7,7 +7,7 @@ from kubernetes_fakes.pod_rendering import context_of, render, resource
 from message_facts import mentions
 
 from backupsync.planner.kube.template_validation import template_warnings
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync_client.cli.validation import check_job
 from backupsync_client.cluster.project_upload.program_configmap import with_program
 from backupsync_client.cluster.submission import read_submission

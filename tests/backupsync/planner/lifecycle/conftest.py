@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 from simulations.simulated_backend import World
 
-from backupsync.planner.lifecycle.types import Delete, Plan, SendDesired, Start, Stop
+from backupsync.planner.lifecycle.types.actions import Delete, Plan, SendDesired, Start, Stop
 
 MakeWorld = Callable[..., World]
 

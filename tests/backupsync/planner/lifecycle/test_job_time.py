@@ -8,7 +8,7 @@ from simulations.simulated_backend import World
 from backupsync.analysis.waiting.totals import TimeBreakdown
 from backupsync.planner.kube.job_status import job_time
 from backupsync.planner.lifecycle import must_persist, plan
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.status_fields import JobTime
 
 KINDS = pytest.mark.parametrize("kind", ["program", "ddp"])

@@ -4,7 +4,7 @@ import pytest
 from message_facts import mentions
 
 from backupsync.planner.lifecycle.state.descriptions import explain, truncate_middle
-from backupsync.planner.lifecycle.types import SendDesired
+from backupsync.planner.lifecycle.types.actions import SendDesired
 from backupsync.protocol.control_api import Desired, DesiredMember
 
 MEMBERS = tuple(DesiredMember(rank, 1) for rank in range(3))

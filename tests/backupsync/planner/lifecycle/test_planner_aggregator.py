@@ -5,7 +5,9 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.planner.lifecycle import plan
-from backupsync.planner.lifecycle.types import AggregatorIntent, JobStatus, ReplicaId, Stop
+from backupsync.planner.lifecycle.types.actions import Stop
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import AggregatorIntent, JobStatus
 
 
 @pytest.mark.parametrize("reason", ["CheckpointFailed", ""])

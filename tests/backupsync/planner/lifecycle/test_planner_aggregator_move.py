@@ -6,7 +6,7 @@ from msgspec import structs
 from simulations.simulated_backend import World
 from simulations.simulated_failover import MirroredWorld
 
-from backupsync.planner.lifecycle.types import EmitEvent, Start, Stop
+from backupsync.planner.lifecycle.types.actions import EmitEvent, Start, Stop
 from backupsync.planner.moves import NOTICE_RETRY_SECONDS
 
 

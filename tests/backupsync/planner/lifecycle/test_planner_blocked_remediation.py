@@ -5,7 +5,7 @@ from msgspec import structs
 from simulations.slow_workers import begin, members, stopped, straggler_events
 
 from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_oversubscribed
-from backupsync.planner.lifecycle.types import EmitEvent
+from backupsync.planner.lifecycle.types.actions import EmitEvent
 
 
 @pytest.mark.parametrize("mode", ["Observe", "DryRun"])

@@ -4,7 +4,7 @@ import pytest
 from msgspec import structs
 from simulations.slow_workers import begin, straggler_events
 
-from backupsync.planner.stragglers import RemediationRecord, StragglerHistory
+from backupsync.planner.stragglers.types import RemediationRecord, StragglerHistory
 
 DAY = 86_400.0
 

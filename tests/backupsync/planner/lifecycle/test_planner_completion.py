@@ -5,7 +5,8 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.planner.lifecycle import is_idle
-from backupsync.planner.lifecycle.types import ReplicaId, Stop
+from backupsync.planner.lifecycle.types.actions import Stop
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 
 
 def test_the_aggregator_decides_success_and_its_metrics_are_kept(make_world):

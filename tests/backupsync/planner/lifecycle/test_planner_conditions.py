@@ -5,8 +5,8 @@ from message_facts import mentions
 from simulations.slow_workers import begin
 
 from backupsync.planner.lifecycle import must_persist
-from backupsync.planner.lifecycle.types import EmitEvent
-from backupsync.planner.stragglers import unusable_samples
+from backupsync.planner.lifecycle.types.actions import EmitEvent
+from backupsync.planner.stragglers.samples import unusable_samples
 from backupsync.reasons import Remark
 
 TYPES = [

@@ -8,7 +8,7 @@ from message_facts import mentions
 from simulations.simulated_backend import World
 
 from backupsync.planner.lifecycle.state.backoff import restart_delay
-from backupsync.planner.lifecycle.types import JobStatus
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 
 TRACEBACK = "Traceback ...\nRuntimeError: file /data/shard-17 is truncated"

@@ -8,7 +8,7 @@ from simulations.simulated_backend import World
 from simulations.simulated_supervisors import SupervisedWorld
 
 from backupsync.planner.lifecycle.roles.membership import with_candidate
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.status_fields import Hang
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure

@@ -11,7 +11,7 @@ from simulations.slow_workers import RULE, SlowWorkers, begin, message
 
 from backupsync.planner.lifecycle import reopen
 from backupsync.planner.lifecycle.state.backoff import RESET_SECONDS
-from backupsync.planner.lifecycle.types import Start, Stop
+from backupsync.planner.lifecycle.types.actions import Start, Stop
 from backupsync.protocol.status_fields import Hang
 from backupsync.runtime.exit_codes import UNUSABLE_GPU, ExitKind
 from backupsync.runtime.termination_message import STOPPED_WITH_OTHERS, RankFailure, format_rank_failure

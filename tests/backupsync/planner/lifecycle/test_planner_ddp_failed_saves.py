@@ -8,7 +8,8 @@ from msgspec import structs
 from simulations.simulated_supervisors import SupervisedWorld
 from simulations.slow_workers import RULE, SlowWorkers
 
-from backupsync.planner.lifecycle.types import EmitEvent, ReplicaId
+from backupsync.planner.lifecycle.types.actions import EmitEvent
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.wire import ddp_messages as wire
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, RankFailure, format_rank_failure

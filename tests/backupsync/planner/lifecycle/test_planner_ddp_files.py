@@ -5,7 +5,7 @@ from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
 
-from backupsync.planner.lifecycle.types import Stop
+from backupsync.planner.lifecycle.types.actions import Stop
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import RankFailure, format_rank_failure
 

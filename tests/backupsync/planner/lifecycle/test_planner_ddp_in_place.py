@@ -11,7 +11,7 @@ from simulations.slow_workers import message
 from backupsync.planner.kube.job_status import job_time
 from backupsync.planner.lifecycle import plan
 from backupsync.planner.lifecycle.kinds.ddp.in_place import AGGREGATOR_WAIT_SECONDS
-from backupsync.planner.lifecycle.types import Start, Stop
+from backupsync.planner.lifecycle.types.actions import Start, Stop
 from backupsync.planner.moves import SCHEDULING_SECONDS
 from backupsync.protocol.status_fields import Hang
 from backupsync.runtime.termination_message import SAVE_FAILED, RankFailure, format_rank_failure

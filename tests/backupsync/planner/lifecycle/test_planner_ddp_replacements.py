@@ -7,7 +7,7 @@ from simulations.simulated_supervisors import SupervisedWorld
 from simulations.slow_workers import RULE, SlowWorkers, message
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.types import Stop
+from backupsync.planner.lifecycle.types.actions import Stop
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import ExitKind
 

@@ -10,7 +10,8 @@ from simulations.simulated_node_pool import NO_ROOM, WithNodes
 
 from backupsync import reasons
 from backupsync.analysis.memory_needs import ContainerMemory, MemoryNeeds
-from backupsync.planner.lifecycle.types import EmitEvent, Rejection, Start
+from backupsync.planner.lifecycle.types.actions import EmitEvent, Start
+from backupsync.planner.lifecycle.types.observed import Rejection
 from backupsync.runtime.exit_codes import COUPLES_TENSORS, Exit
 from backupsync.spec.defaults import with_defaults
 from backupsync.spec.short_forms import with_shards

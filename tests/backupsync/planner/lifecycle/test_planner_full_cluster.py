@@ -12,8 +12,12 @@ from simulations.slow_workers import message
 
 from backupsync import reasons
 from backupsync.analysis.waiting.slow_workers import SlowWorker
-from backupsync.planner.lifecycle.types import Rejection, Start, StartTimer
-from backupsync.planner.stragglers import NodeSuspicion, RankRecord, Samples, remaining_budget
+from backupsync.planner.lifecycle.types.actions import Start
+from backupsync.planner.lifecycle.types.observed import Rejection
+from backupsync.planner.lifecycle.types.status import StartTimer
+from backupsync.planner.stragglers.remediation_history import remaining_budget
+from backupsync.planner.stragglers.samples import Samples
+from backupsync.planner.stragglers.types import NodeSuspicion, RankRecord
 from backupsync.runtime.exit_codes import Exit
 
 TICK_SECONDS = 20

@@ -5,7 +5,7 @@ from message_facts import mentions
 from msgspec import structs
 from simulations.simulated_backend import World
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.runtime.exit_codes import GPU_ACCESS_DENIED, UNUSABLE_GPU, Exit
 
 ERROR = f"{UNUSABLE_GPU}: the NVIDIA driver is too old; update the driver"

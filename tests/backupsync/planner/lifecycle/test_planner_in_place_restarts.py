@@ -5,7 +5,7 @@ from msgspec import structs
 from simulations.simulated_backend import World
 
 from backupsync.planner.lifecycle import with_restart
-from backupsync.planner.lifecycle.types import Observed, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Observed, ReplicaId
 from backupsync.planner.stragglers.types import NodeSuspicion, RankRecord, StragglerHistory
 
 

@@ -5,8 +5,8 @@ from msgspec import structs
 from simulations.slow_workers import members, stopped, straggler_events, surged
 
 from backupsync.planner.lifecycle import is_idle
-from backupsync.planner.lifecycle.types import ReplicaId
-from backupsync.planner.stragglers import unusable_samples
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.stragglers.samples import unusable_samples
 
 
 def test_a_replacement_that_cannot_start_is_cancelled_and_the_straggler_kept(make_world):

@@ -21,8 +21,9 @@ from simulations.simulated_node_pool import NO_ROOM, PooledWorld
 from simulations.slow_workers import RULE, SECONDS, SlowWorkers
 
 from backupsync.planner.lifecycle import is_idle, must_persist, plan, with_candidate, with_restart
-from backupsync.planner.lifecycle.types import EmitEvent, ReplicaId, Start
-from backupsync.planner.stragglers import unusable_samples
+from backupsync.planner.lifecycle.types.actions import EmitEvent, Start
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.stragglers.samples import unusable_samples
 
 CODES = st.sampled_from([0, 1, 1, 1, 69, 75, 76, 134, 137, 139])
 PICK = st.integers(0, 50)

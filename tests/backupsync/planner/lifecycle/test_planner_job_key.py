@@ -6,7 +6,8 @@ from msgspec import structs
 from simulations.simulated_backend import World
 from simulations.simulated_failover import MirroredWorld
 
-from backupsync.planner.lifecycle.types import JobKey, SendDesired, Start, Stop
+from backupsync.planner.lifecycle.types.actions import SendDesired, Start, Stop
+from backupsync.planner.lifecycle.types.status import JobKey
 
 
 class Keys:

@@ -4,7 +4,7 @@ import pytest
 from message_facts import mentions
 from simulations.simulated_backend import World
 
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 
 STACK = "thread MainThread:\nit is stuck in dataset (/program/mine.py, line 9): lock.acquire()"
 

@@ -11,7 +11,8 @@ from backupsync.planner.lifecycle.roles.ddp.hangs import check_duration
 from backupsync.planner.lifecycle.roles.recovery.worker_failures import join_timeout, response_timeout
 from backupsync.planner.lifecycle.state.backoff import restart_delay, with_history
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import StartTimer, Stop
+from backupsync.planner.lifecycle.types.actions import Stop
+from backupsync.planner.lifecycle.types.status import StartTimer
 from backupsync.spec import WireSpec
 
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import pytest
 from simulations.simulated_cluster import CORDON, DdpJob, Node, ProgramJob
 
-from backupsync.planner.lifecycle.types import Placeholder
+from backupsync.planner.lifecycle.types.observed import Placeholder
 from backupsync.protocol.control_api import AggregatorTiming
 
 BLOCKED_SECONDS = 2 * 3600

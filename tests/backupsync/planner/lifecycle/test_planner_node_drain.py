@@ -5,7 +5,7 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.planner.lifecycle import with_candidate
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.planner.moves import NOTICE_RETRY_SECONDS, POLICIES, Cause
 
 FULL = ("Unschedulable", "0/2 nodes are available")

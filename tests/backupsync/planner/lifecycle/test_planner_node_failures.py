@@ -7,7 +7,7 @@ from simulations.simulated_backend import World
 from backupsync.planner.kube.names import pod_name
 from backupsync.planner.lifecycle import plan
 from backupsync.planner.lifecycle.state.backoff import history_of
-from backupsync.planner.lifecycle.types import ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync_client.cluster.pods import state_of
 from backupsync_operator.k8s.pod_observer import replicas
 

@@ -13,7 +13,8 @@ from backupsync.planner.lifecycle.roles.pending_pods import (
     PendingPod,
     describe_pending,
 )
-from backupsync.planner.lifecycle.types import Rejection, ReplicaId, Stop
+from backupsync.planner.lifecycle.types.actions import Stop
+from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
 from backupsync.runtime.formatting import format_ranks
 
 FULL = ("Unschedulable", "0/2 nodes are available: 2 Insufficient cpu.")

@@ -6,7 +6,8 @@ import pytest
 from msgspec import structs
 
 from backupsync.planner.lifecycle import with_candidate, with_restart
-from backupsync.planner.lifecycle.types import AggregatorIntent, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import AggregatorIntent
 from backupsync.runtime.exit_codes import Exit
 
 # ---- exits

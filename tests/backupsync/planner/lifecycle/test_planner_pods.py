@@ -4,7 +4,9 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId, Stop
+from backupsync.planner.lifecycle.types.actions import Stop
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 
 # ---- external termination
 

@@ -9,7 +9,7 @@ from msgspec import structs
 from simulations.simulated_namespace import KINDS, Job, Namespace
 
 from backupsync.planner.lifecycle.job.quota_wait import QUOTA_LAG_SECONDS
-from backupsync.planner.lifecycle.types import EmitEvent, Stop
+from backupsync.planner.lifecycle.types.actions import EmitEvent, Stop
 from backupsync.planner.lifecycle.types.quota_order import (
     RESTART_SECONDS,
     RETRY_SECONDS,

@@ -3,7 +3,7 @@
 import pytest
 from message_facts import mentions
 
-from backupsync.planner.lifecycle.types import Rejection, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
 
 QUOTA = "exceeded quota: q, requested: {0}, used: {1}, limited: {2}"
 PERMANENT = [

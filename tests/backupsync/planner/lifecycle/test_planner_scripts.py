@@ -7,7 +7,7 @@ from simulations.simulated_aggregator import Aggregator
 from simulations.simulated_backend import World
 
 from backupsync.planner.lifecycle import reopen
-from backupsync.planner.lifecycle.types import Start, Stop
+from backupsync.planner.lifecycle.types.actions import Start, Stop
 from backupsync.spec import ProgramSpec
 
 

@@ -7,7 +7,7 @@ from simulations.simulated_backend import World
 from simulations.simulated_failover import MirroredWorld
 
 from backupsync.planner.lifecycle.roles.sharding.shard_failures import POD_EXIT_SECONDS
-from backupsync.planner.lifecycle.types import EmitEvent
+from backupsync.planner.lifecycle.types.actions import EmitEvent
 
 
 @pytest.fixture

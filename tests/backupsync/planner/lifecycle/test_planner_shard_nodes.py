@@ -8,7 +8,8 @@ from simulations.simulated_node_pool import NO_ROOM, PooledWorld, WithNodes
 
 from backupsync import reasons
 from backupsync.analysis.mirrors import choose_mirrors
-from backupsync.planner.lifecycle.types import EmitEvent, Rejection, ReplicaId
+from backupsync.planner.lifecycle.types.actions import EmitEvent
+from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
 
 FIRST_NODES = ["gpu0-1", "gpu1-1", "gpu2-1"]
 

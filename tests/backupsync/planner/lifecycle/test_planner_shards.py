@@ -8,7 +8,9 @@ from message_facts import mentions
 from simulations.simulated_backend import World
 
 from backupsync.planner.lifecycle import is_idle
-from backupsync.planner.lifecycle.types import JobStatus, Rejection, ReplicaId, Stop
+from backupsync.planner.lifecycle.types.actions import Stop
+from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.planner.lifecycle.types.stored_status import upgrade_status
 from backupsync_client.local.state_directory import status_document
 

@@ -7,10 +7,10 @@ from simulations.simulated_backend import World
 
 from backupsync.planner.lifecycle.moves import slow_aggregator
 from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
-from backupsync.planner.lifecycle.types import EmitEvent, Start, Stop
-from backupsync.planner.stragglers import StragglerHistory
+from backupsync.planner.lifecycle.types.actions import EmitEvent, Start, Stop
 from backupsync.planner.stragglers.break_even import FAILURE_FACTOR, MIN_PRICE_SECONDS, PRICE_MULTIPLE
 from backupsync.planner.stragglers.remediation_history import with_suspicion
+from backupsync.planner.stragglers.types import StragglerHistory
 from backupsync.protocol.control_api import AggregatorTiming
 
 HEALTHY = AggregatorTiming(iteration_seconds=0.3, exchange_seconds=0.1, usual_exchange_seconds=0.1)

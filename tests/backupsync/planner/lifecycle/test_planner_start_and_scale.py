@@ -3,7 +3,8 @@
 from message_facts import mentions
 from msgspec import structs
 
-from backupsync.planner.lifecycle.types import AggregatorIntent, JobStatus, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import AggregatorIntent, JobStatus
 from backupsync.protocol.control_api import DesiredMember
 
 

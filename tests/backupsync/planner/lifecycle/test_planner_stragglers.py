@@ -17,7 +17,8 @@ from simulations.slow_workers import (
 )
 
 from backupsync.planner.lifecycle import must_persist, plan
-from backupsync.planner.lifecycle.types import ReplicaId, Start
+from backupsync.planner.lifecycle.types.actions import Start
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.protocol.control_api import DesiredMember
 
 # ---- from detection to recovery

@@ -5,7 +5,7 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.planner.lifecycle import is_idle
-from backupsync.planner.lifecycle.types import EmitEvent
+from backupsync.planner.lifecycle.types.actions import EmitEvent
 
 
 def suspend(world, value: bool = True) -> None:

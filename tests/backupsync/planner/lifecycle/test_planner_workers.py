@@ -6,7 +6,8 @@ from msgspec import structs
 
 from backupsync.planner.lifecycle import plan, with_restart
 from backupsync.planner.lifecycle.state.backoff import restart_delay
-from backupsync.planner.lifecycle.types import ReplicaId, Start, Stop
+from backupsync.planner.lifecycle.types.actions import Start, Stop
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.runtime.exit_codes import ExitKind
 
 

@@ -9,7 +9,7 @@ from simulations.slow_workers import members, message
 
 from backupsync import reasons
 from backupsync.analysis.waiting.slow_workers import SlowWorker
-from backupsync.planner.stragglers import Samples
+from backupsync.planner.stragglers.samples import Samples
 from backupsync.spec.defaults import with_defaults
 
 DDP = {"script": "train.py", "ddp": True, "resumes": True}

@@ -8,17 +8,16 @@ import msgspec
 from msgspec import structs
 
 from backupsync.analysis.waiting.slow_workers import SlowWorkers
-from backupsync.planner.stragglers import (
+from backupsync.planner.stragglers.assess import assess
+from backupsync.planner.stragglers.samples import Samples, WorkerSample
+from backupsync.planner.stragglers.types import (
     Assessment,
     Event,
     JobView,
     MemberView,
     Remediation,
-    Samples,
     StragglerHistory,
     WorkerHealth,
-    WorkerSample,
-    assess,
 )
 from backupsync.spec import StragglerRule, StragglerSpec
 from backupsync.trace import LostTime

@@ -5,11 +5,11 @@ from message_facts import mentions
 from msgspec import structs
 
 from backupsync.analysis.waiting.slow_workers import SlowWorkers
-from backupsync.planner.stragglers import MemberView, Samples, StragglerHistory
 from backupsync.planner.stragglers.break_even import LASTING_SECONDS, MIN_PRICE_SECONDS
 from backupsync.planner.stragglers.break_even_records import BREAKER_BLOCKS
 from backupsync.planner.stragglers.follow_ups import FOLLOW_UP_BLOCKS, check_follow_up, mark_of
-from backupsync.planner.stragglers.types import FollowUp
+from backupsync.planner.stragglers.samples import Samples
+from backupsync.planner.stragglers.types import FollowUp, MemberView, StragglerHistory
 
 from .simulated_job import BLOCK_SECONDS, PricedJob
 

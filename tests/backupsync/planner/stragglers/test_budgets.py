@@ -5,7 +5,8 @@ import itertools
 from message_facts import mentions
 from msgspec import structs
 
-from backupsync.planner.stragglers import remaining_budget, shift_back
+from backupsync.planner.stragglers.remediation_history import remaining_budget
+from backupsync.planner.timestamps import shift_back
 
 from .simulated_job import SimulatedJob
 

@@ -3,8 +3,8 @@
 import pytest
 from message_facts import mentions
 
-from backupsync.planner.stragglers import WorkerSample
 from backupsync.planner.stragglers.diagnosis import cause_of
+from backupsync.planner.stragglers.samples import WorkerSample
 
 USUAL = {
     "compute_p50": 0.16,

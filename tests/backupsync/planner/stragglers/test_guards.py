@@ -7,7 +7,8 @@ import pytest
 from message_facts import mentions
 from msgspec import structs
 
-from backupsync.planner.stragglers import MemberView, unusable_samples
+from backupsync.planner.stragglers.samples import unusable_samples
+from backupsync.planner.stragglers.types import MemberView
 
 from .simulated_job import SimulatedJob
 

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from backupsync.planner.stragglers import detection_latency, window_length
+from backupsync.planner.stragglers.detection import detection_latency, window_length
 from backupsync.spec import StragglerSpec
 
 from .simulated_job import SimulatedJob

@@ -3,7 +3,6 @@
 import pytest
 from msgspec import structs
 
-from backupsync.planner.stragglers import JobView, MemberView, StragglerHistory
 from backupsync.planner.stragglers.remediation_history import (
     HALF_LIFE_SECONDS,
     MAX_NODES,
@@ -12,7 +11,7 @@ from backupsync.planner.stragglers.remediation_history import (
     with_suspicion,
     with_suspicions,
 )
-from backupsync.planner.stragglers.types import RankRecord
+from backupsync.planner.stragglers.types import JobView, MemberView, RankRecord, StragglerHistory
 
 SCENE = JobView(workers=4, backups=2)
 EMPTY = StragglerHistory()

@@ -8,8 +8,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from msgspec import structs
 
-from backupsync.planner.stragglers import MemberView, Samples, StragglerHistory, assess, unusable_samples
+from backupsync.planner.stragglers.assess import assess
 from backupsync.planner.stragglers.remediation_history import MAX_NODES
+from backupsync.planner.stragglers.samples import Samples, unusable_samples
+from backupsync.planner.stragglers.types import MemberView, StragglerHistory
 from backupsync.spec.stragglers import FULL_BATCH_SHARE
 from backupsync_aggregator.round.data.tickets import runs_to_the_end
 

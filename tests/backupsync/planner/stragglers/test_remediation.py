@@ -192,7 +192,7 @@ def test_an_unschedulable_replacement_is_cancelled_and_the_straggler_kept():
 
 
 def test_cancelling_needs_no_metrics_and_also_happens_between_windows():
-    from backupsync.planner.stragglers import unusable_samples
+    from backupsync.planner.stragglers.samples import unusable_samples
 
     job = quick(restartFirst=False).slow(3)
     job.has_capacity = False

@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 from message_facts import mentions
 
 from backupsync.analysis.waiting.slow_workers import SlowWorker
-from backupsync.planner.stragglers import METRICS, Samples, Series, samples_of
-from backupsync.planner.stragglers.samples import HEARTBEAT
+from backupsync.planner.stragglers.samples import HEARTBEAT, METRICS, Samples, Series, samples_of
 
 NOW = 5_000.0
 TARGET = {"namespace": "team", "pod": "digits-aggregator-2", "job_uid": "u-1", "node": "node-a"}

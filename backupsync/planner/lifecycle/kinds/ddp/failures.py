@@ -40,7 +40,7 @@ from backupsync.planner.lifecycle.state.descriptions import (
     on_node,
 )
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
 from backupsync.planner.lifecycle.types.replica_messages import Fact, facts_in
 from backupsync.protocol.control_api import JobOutcome
 from backupsync.protocol.status_fields import Hang

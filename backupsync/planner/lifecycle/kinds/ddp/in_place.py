@@ -15,7 +15,7 @@ from backupsync.planner.lifecycle.roles.ddp.workers import earlier_pods, update_
 from backupsync.planner.lifecycle.roles.recovery import failures
 from backupsync.planner.lifecycle.state.descriptions import on_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent
+from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.protocol.control_api import SUPERVISOR_WAIT_SECONDS
 
 AGGREGATOR_WAIT_SECONDS: Final = 0.75 * SUPERVISOR_WAIT_SECONDS

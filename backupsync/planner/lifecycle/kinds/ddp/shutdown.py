@@ -19,8 +19,8 @@ from backupsync.planner.lifecycle.roles.ddp.supervisors import attempt_id, curre
 from backupsync.planner.lifecycle.roles.ddp.workers import has_trained, saves_on_sigterm, update_group
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
-from backupsync.planner.lifecycle.types import Replica, Stop
-from backupsync.planner.lifecycle.types.actions import DRAIN_SECONDS
+from backupsync.planner.lifecycle.types.actions import DRAIN_SECONDS, Stop
+from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.protocol.control_api import JobOutcome
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit, ExitKind

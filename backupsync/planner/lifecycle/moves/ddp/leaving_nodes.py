@@ -23,7 +23,7 @@ from backupsync.planner.lifecycle.roles.ddp.workers import (
 )
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replacement
+from backupsync.planner.lifecycle.types.status import Replacement
 from backupsync.planner.moves import Cause, Move, NewPod, Stage, TakeOver, Wait, Withdraw
 
 

@@ -6,7 +6,7 @@ from backupsync.planner.lifecycle.roles.ddp import hangs
 from backupsync.planner.lifecycle.roles.ddp.supervisors import reports
 from backupsync.planner.lifecycle.roles.ddp.workers import has_trained, update_group
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent, Replacement
+from backupsync.planner.lifecycle.types.status import MemberIntent, Replacement
 from backupsync.planner.moves import Cause, Move, NewPod, Stage
 
 

@@ -30,12 +30,12 @@ from backupsync.planner.lifecycle.roles.ddp.workers import (
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.planner.lifecycle.state.descriptions import straggler_ranks
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replacement
+from backupsync.planner.lifecycle.types.status import Replacement
 from backupsync.planner.moves import NewPod, TakeOver, Withdraw
-from backupsync.planner.stragglers import Remediation
 from backupsync.planner.stragglers.break_even_records import STANDS_OUT
 from backupsync.planner.stragglers.remediation_history import useless_nodes
 from backupsync.planner.stragglers.surges import UNTRIED_NODE, cause_of, follow_ups_in_progress, waiting_for
+from backupsync.planner.stragglers.types import Remediation
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.formatting import name_workers
 

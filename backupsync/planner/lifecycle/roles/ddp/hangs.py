@@ -9,7 +9,7 @@ from backupsync.planner.lifecycle.roles.ddp.workers import update_group, why_no_
 from backupsync.planner.lifecycle.roles.recovery.failures import LOST_TIMEOUTS
 from backupsync.planner.lifecycle.state.descriptions import on_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
 from backupsync.protocol.control_api import AggregatorStatus, MemberStatus
 from backupsync.protocol.status_fields import Hang
 from backupsync.runtime.formatting import format_ranks, join_clauses

@@ -6,7 +6,8 @@ from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.ddp.supervisors import reports, started_attempt
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent, Replica
+from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.planner.stragglers.remediation_history import suspect_nodes
 from backupsync.planner.stragglers.surges import abandon, follow_ups_in_progress, without_follow_ups
 

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import JobStatus, MemberIntent, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus, MemberIntent
 from backupsync.protocol.control_api import (
     BLOCKED_GRACE_SECONDS,
     AggregatorStatus,

@@ -15,8 +15,9 @@ from backupsync.planner.lifecycle.roles.membership import start
 from backupsync.planner.lifecycle.state.backoff import RESET_SECONDS, restart_delay
 from backupsync.planner.lifecycle.state.descriptions import summarize_cause
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Downtime, JobStatus, Replica, WorkerGroup
 from backupsync.planner.lifecycle.types.changes import takes_fields_of
+from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.status import Downtime, JobStatus, WorkerGroup
 from backupsync.runtime.formatting import format_duration, format_ranks
 from backupsync.spec import JobSpec, StragglerRule
 

@@ -14,7 +14,8 @@ from backupsync.planner.lifecycle.state.descriptions import (
     on_node,
 )
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import NODE_RESTARTED, MemberIntent, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import NODE_RESTARTED, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 _STOPPED_EXIT_CODES: Final = (Exit.SUCCESS, Exit.HUNG, 128 + 9, 128 + 15)

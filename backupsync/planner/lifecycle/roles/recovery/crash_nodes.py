@@ -10,8 +10,9 @@ from typing import Final
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import CrashNode, JobStatus, MemberIntent, Replica
+from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.planner.lifecycle.types.replica_messages import Fact
+from backupsync.planner.lifecycle.types.status import CrashNode, JobStatus, MemberIntent
 from backupsync.planner.stragglers.remediation_history import MAX_NODES, with_suspicion
 from backupsync.runtime.exit_codes import Exit, ExitKind
 

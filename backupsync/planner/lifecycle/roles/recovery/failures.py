@@ -19,7 +19,7 @@ from backupsync.planner.lifecycle.state.descriptions import (
     summarize_cause,
 )
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import NODE_RESTARTED, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import NODE_RESTARTED, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit
 
 LOST_TIMEOUTS: Final = 3.0

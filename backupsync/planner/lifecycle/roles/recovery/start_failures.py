@@ -23,8 +23,9 @@ from backupsync.planner.lifecycle.state.descriptions import (
     truncate_middle,
 )
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent, Replica
+from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.planner.lifecycle.types.replica_messages import Fact
+from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit, ExitKind
 

@@ -24,7 +24,8 @@ from backupsync.planner.lifecycle.roles.recovery.start_failures import (
 from backupsync.planner.lifecycle.state.backoff import FailureKind
 from backupsync.planner.lifecycle.state.descriptions import describe_exit, location_first, name_of, on_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 _RESTART_FACTOR: Final = 2.0

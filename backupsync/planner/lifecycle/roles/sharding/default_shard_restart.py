@@ -23,7 +23,7 @@ from backupsync.planner.lifecycle.roles.sharding.default_shards import (
 )
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Rejection
+from backupsync.planner.lifecycle.types.observed import Rejection
 from backupsync.planner.lifecycle.types.replica_messages import without_preemption
 from backupsync.planner.rejections import is_held_by_any_pod
 from backupsync.protocol.control_api import SHARD_LOST

@@ -7,7 +7,8 @@ replaces all pods. `default_shard_restart.py` decides when, and does it.
 from backupsync.analysis.memory_needs import ContainerMemory
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import JobStatus, ReplicaId
+from backupsync.planner.lifecycle.types.observed import ReplicaId
+from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.spec import BackupSyncJob, features
 from backupsync.spec.short_forms import with_shards
 

@@ -16,7 +16,8 @@ from backupsync.planner.lifecycle.roles.sharding.shards import candidate_for, re
 from backupsync.planner.lifecycle.state.backoff import FailureKind
 from backupsync.planner.lifecycle.state.descriptions import describe_exit, name_of, on_node, summarize_cause
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica, ShardIntent
+from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.status import ShardIntent
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
 POD_EXIT_SECONDS: Final = 5.0

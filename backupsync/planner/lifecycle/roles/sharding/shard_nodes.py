@@ -11,7 +11,8 @@ from typing import Final
 from backupsync import reasons
 from backupsync.analysis.mirrors import MAX_MIRRORS
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica, ShardIntent
+from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.status import ShardIntent
 
 SCHEDULER_SECONDS: Final = 5.0
 """How long the shards wait for the scheduler's decision on a backup worker. That usually takes milliseconds,

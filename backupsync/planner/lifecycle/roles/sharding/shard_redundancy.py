@@ -11,7 +11,7 @@ from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.recovery.failures import lost_timeout
 from backupsync.planner.lifecycle.roles.sharding.shard_nodes import workers_per_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
 from backupsync.protocol.control_api import PartStatus, ShardSilence
 from backupsync.runtime.formatting import format_duration, format_ranks, list_names
 

@@ -13,7 +13,8 @@ from backupsync.planner.lifecycle.roles.sharding.shard_nodes import workers_per_
 from backupsync.planner.lifecycle.roles.sharding.shards import replace_shard
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import MemberIntent, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
+from backupsync.planner.lifecycle.types.status import MemberIntent
 
 NO_ROOM_SECONDS: Final = 10.0
 """How long a pod must lack room before one more is stopped for it: the scheduler's longest backoff."""

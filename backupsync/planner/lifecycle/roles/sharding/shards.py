@@ -11,7 +11,7 @@ from backupsync.planner.lifecycle.roles.sharding.shard_nodes import (
     workers_per_node,
 )
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
-from backupsync.planner.lifecycle.types import ShardIntent
+from backupsync.planner.lifecycle.types.status import ShardIntent
 from backupsync.planner.stragglers.remediation_history import suspect_nodes
 
 
