@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
 from backupsync.planner.kube.names import HTTP_PORT
+from backupsync_operator.clock import loop_time
 from backupsync_operator.controller.aggregator_poller import POLL_SECONDS, AggregatorPollers
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.garbage_collector import GarbageCollector
@@ -36,7 +37,7 @@ from backupsync_operator.kueue.workload_reconciler import watch_workloads
 from backupsync_operator.prometheus.client import PrometheusClient, server_of
 from backupsync_operator.prometheus.poller import PrometheusPoller, SampleSource
 from backupsync_operator.settings import Settings
-from backupsync_operator.telemetry.health import STUCK_SECONDS, Health, HttpServer
+from backupsync_operator.telemetry.health import STUCK_SECONDS, HttpServer
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 
 DRAIN_SECONDS: Final = 10.0
@@ -79,10 +80,9 @@ class Operator:
         self._poll_seconds = poll_seconds
         self._aggregator_port = aggregator_port
         self.metrics = OperatorMetrics()
-        self.health = Health()
         self.queue = WorkQueue()
         self.store = InformerCache()
-        self.http = HttpServer(self.health, self.metrics)
+        self.http = HttpServer(self.metrics)
         self.request_resync: Callable[[], None] = lambda: None
         self._stop = asyncio.Event()
 
@@ -105,9 +105,7 @@ class Operator:
             settings.lease_seconds,
         )
         self.metrics.watch(
-            depth=lambda: self.queue.depth,
-            oldest=lambda: self.queue.oldest_seconds,
-            term=lambda: lease.term,
+            depth=lambda: self.queue.depth, oldest=lambda: self.queue.oldest_seconds, term=lambda: lease.term
         )
         await self.http.start(settings.http_port)
         try:
@@ -128,10 +126,9 @@ class Operator:
         events = EventRecorder(api, settings.identity)
         pollers = AggregatorPollers(self.queue.add, self._aggregator_port, poll_seconds=self._poll_seconds)
         client = PrometheusClient(server_of(settings))
-        source = SampleSource(client, self.metrics, interval=settings.prometheus_interval_seconds)
-        sample_poller = PrometheusPoller(
-            source.samples, self.queue.add, interval=settings.prometheus_interval_seconds
-        )
+        interval = settings.prometheus_interval_seconds
+        source = SampleSource(client, self.metrics, interval=interval)
+        sample_poller = PrometheusPoller(source.samples, self.queue.add, interval=interval)
         suspicions = SuspicionStore(lease, settings.suspicion_seconds)
         reconciler = Reconciler(
             settings,
@@ -147,9 +144,8 @@ class Operator:
             wake=self.queue.add,
         )
         workers = ReconcileWorkers(self.queue, reconciler.reconcile, self.metrics, settings.workers)
-        collector = GarbageCollector(
-            api, self.store, ChildObjects(api, self.store, key), self.queue, settings.namespaces
-        )
+        children = ChildObjects(api, self.store, key)
+        collector = GarbageCollector(api, self.store, children, self.queue, settings.namespaces)
 
         async def login() -> dict[str, Any]:
             await self._wait_for_crd(api)  # kopf never watches a kind that is not served when it starts
@@ -176,7 +172,7 @@ class Operator:
         workloads.started = self._install_signal_handlers
         if settings.kueue:
             components["workloads"] = watch_workloads(api, settings.namespaces, workloads.run)
-        if settings.notes_nodes:
+        if settings.may_annotate_nodes:
             annotator = NodeAnnotator(api, self.store, suspicions.current, lambda: informers.synced)
             components["node annotations"] = annotator.run()
         running = {asyncio.create_task(component, name=name) for name, component in components.items()}
@@ -199,7 +195,7 @@ class Operator:
     async def _wait_for_crd(self, api: Api) -> None:
         """Wait until the CRD is served in any watched namespace: kopf would not notice it arriving later."""
         problem = "not checked yet"
-        self.health.ready["CRD"] = lambda: problem
+        self.http.ready["CRD"] = lambda: problem
         while True:
             for namespace in self.settings.namespaces or (None,):
                 problem = await _crd_problem(api, namespace)
@@ -252,19 +248,17 @@ class Operator:
         return kopf_connection_info(self._config or await load_configuration())
 
     def _add_liveness_checks(self, workers: ReconcileWorkers, lease: LeaderElector) -> None:
-        loop = asyncio.get_running_loop()
-
         def queue() -> str:
             oldest = self.queue.oldest_seconds
             return f"a job has been waiting {oldest:.0f} s to be reconciled" if oldest > STUCK_SECONDS else ""
 
         def renewed() -> str:
-            age = loop.time() - lease.renewed_at
+            age = loop_time() - lease.renewed_at
             if age > 2 * self.settings.lease_seconds:
                 return f"the leader election Lease was not renewed for {age:.0f} s"
             return ""
 
-        self.health.alive |= {"queue": queue, "workers": lambda: workers.problem, "lease": renewed}
+        self.http.alive |= {"queue": queue, "workers": lambda: workers.problem, "lease": renewed}
 
     def _install_signal_handlers(self) -> None:
         """Install the handlers for SIGTERM and SIGINT, which works only in the main thread."""

@@ -145,7 +145,7 @@ class Settings(BaseModel):
         return {"worker": self.worker_pods, "aggregator": self.aggregator_pods, "shard": self.shard_pods}
 
     @property
-    def notes_nodes(self) -> bool:
+    def may_annotate_nodes(self) -> bool:
         """Whether this operator may annotate the nodes that jobs suspect of being slow."""
         return self.annotate_nodes and self.cluster_wide
 

@@ -5,7 +5,6 @@ import gc
 import os
 import warnings
 from collections.abc import Callable
-from functools import partialmethod
 from typing import Any
 
 import pytest
@@ -13,8 +12,7 @@ from kubernetes_fakes.fake_api import FakeApi
 from kubernetes_fakes.fake_cluster import Kubelet
 from kubernetes_fakes.operator_cluster import Cluster
 
-from backupsync_operator.controller import executor
-from backupsync_operator.controller.garbage_collector import GarbageCollector
+from backupsync_operator.controller import executor, garbage_collector
 
 
 @pytest.fixture(autouse=True)
@@ -32,9 +30,7 @@ def _short_rejection_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def _frequent_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the garbage collection interval."""
-    monkeypatch.setattr(
-        GarbageCollector, "__init__", partialmethod(GarbageCollector.__init__, sweep_seconds=0.5)
-    )
+    monkeypatch.setattr(garbage_collector, "SWEEP_SECONDS", 0.5)
 
 
 @pytest.fixture(scope="session")

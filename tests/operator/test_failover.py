@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.operator_metrics import metric_sum
 
 from backupsync.errors import BackupSyncError
 from backupsync_operator.controller.informers import Informers
@@ -24,12 +25,12 @@ def test_a_standby_is_ready_and_idle_and_continues_where_the_leader_stopped(run:
 
         await cluster.until("the standby is ready", ready)
         assert not standby.store.jobs
-        term = first.metrics.read("backupsync_operator_term")
+        term = metric_sum(first.metrics, "backupsync_operator_term")
         await cluster.stop(first)
         await cluster.until(
-            "the standby is active", lambda: standby.metrics.read("backupsync_operator_active")
+            "the standby is active", lambda: metric_sum(standby.metrics, "backupsync_operator_active")
         )
-        assert standby.metrics.read("backupsync_operator_term") == term + 1
+        assert metric_sum(standby.metrics, "backupsync_operator_term") == term + 1
         aggregator = cluster.kubelet.aggregator("digits-aggregator-1")
         assert aggregator is not None
         await cluster.until("the new term is told", lambda: aggregator.desired.term == term + 1)
@@ -86,7 +87,7 @@ def test_an_operator_that_lost_its_lease_ends_and_writes_nothing_more(run: Calla
         await cluster.until("training", lambda: cluster.state() == "Running")
         taken = {
             "holderIdentity": "another",
-            "leaseTransitions": int(operator.metrics.read("backupsync_operator_term")) + 1,
+            "leaseTransitions": int(metric_sum(operator.metrics, "backupsync_operator_term")) + 1,
         }
         await cluster.api.change("leases", "backupsync-operator", {"spec": taken}, "operators")
         with pytest.raises(LeaseLost):

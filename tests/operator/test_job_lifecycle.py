@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.operator_metrics import metric_sum
 
 from backupsync.planner.kube import names
 
@@ -36,8 +37,8 @@ def test_a_job_runs_to_its_end_with_one_write_per_object_and_transition(run: Cal
             await cluster.until("the job has succeeded", lambda: cluster.state() == "Succeeded")
             await cluster.until("nothing runs", lambda: not cluster.running_pods())
             await cluster.until("the end is shown", lambda: cluster.status()["workers"]["running"] == 0)
-            assert operator.metrics.read("backupsync_operator_overlapping_reconciles_total") == 0
-            assert operator.metrics.read("backupsync_operator_jobs", {"state": "Succeeded"}) == 1
+            assert metric_sum(operator.metrics, "backupsync_operator_overlapping_reconciles_total") == 0
+            assert metric_sum(operator.metrics, "backupsync_operator_jobs", {"state": "Succeeded"}) == 1
         assert cluster.pods() == {f"digits-worker-{r}-1" for r in range(3)} | {"digits-aggregator-1"}
         assert cluster.condition("Succeeded")["status"] == "True"
         assert not cluster.api.all("poddisruptionbudgets")
@@ -54,7 +55,7 @@ def test_steady_training_costs_no_write_but_progress(run: Callable[..., Any]) ->
             await cluster.until("training", lambda: cluster.state() == "Running")
             await cluster.quiet()
             before = len(cluster.api.writes)
-            reconciles = operator.metrics.read("backupsync_operator_reconcile_seconds_count")
+            reconciles = metric_sum(operator.metrics, "backupsync_operator_reconcile_seconds_count")
             aggregator = cluster.kubelet.aggregator("digits-aggregator-1")
             assert aggregator is not None
             reached = aggregator.iteration
@@ -63,7 +64,9 @@ def test_steady_training_costs_no_write_but_progress(run: Callable[..., Any]) ->
                 operator.queue.add(key)  # a resync
             await cluster.until(
                 "a reconcile",
-                lambda: operator.metrics.read("backupsync_operator_reconcile_seconds_count") > reconciles,
+                lambda: (
+                    metric_sum(operator.metrics, "backupsync_operator_reconcile_seconds_count") > reconciles
+                ),
             )
             await cluster.quiet()
             written = [w for w in cluster.api.writes[before:] if w[1] not in ("leases", "events")]
@@ -84,7 +87,7 @@ def test_progress_is_written_periodically_and_triggers_no_reconcile(run: Callabl
                 await cluster.until(
                     "progress", lambda shown=shown: cluster.status()["progress"]["iteration"] > shown
                 )
-                reconciles.append(operator.metrics.read("backupsync_operator_reconcile_seconds_count"))
+                reconciles.append(metric_sum(operator.metrics, "backupsync_operator_reconcile_seconds_count"))
                 if reconciles[-4:] == reconciles[-1:] * 4:
                     break
             assert reconciles[-4:] == reconciles[-1:] * 4, reconciles
@@ -218,7 +221,9 @@ def test_a_finished_job_is_deleted_after_its_ttl(run: Callable[..., Any]) -> Non
             await cluster.until("its pods are gone", lambda: not cluster.pods())
             await cluster.until("it is forgotten", lambda: not operator.store.jobs)
             # By the reconcile of the deleted job, which the cache only enqueued.
-            await cluster.until("nor counted", lambda: operator.metrics.read("backupsync_operator_jobs") == 0)
+            await cluster.until(
+                "nor counted", lambda: metric_sum(operator.metrics, "backupsync_operator_jobs") == 0
+            )
 
     run(body)
 
@@ -247,6 +252,6 @@ def test_two_concurrent_jobs_are_independent(run: Callable[..., Any]) -> None:
                 await cluster.until(
                     f"{name} has succeeded", lambda name=name: cluster.state(name) == "Succeeded"
                 )
-            assert operator.metrics.read("backupsync_operator_overlapping_reconciles_total") == 0
+            assert metric_sum(operator.metrics, "backupsync_operator_overlapping_reconciles_total") == 0
 
     run(body)

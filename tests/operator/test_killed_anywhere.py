@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from kubernetes_fakes.api_errors import Refusal
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.operator_metrics import metric_sum
 
 from backupsync_operator.controller.workqueue import WorkQueue
 
@@ -101,7 +102,7 @@ async def disturbed(cluster: Cluster, patience: int, moment: str) -> tuple[dict[
     async with cluster.beside(killer.reap()):
         await full_lifecycle(cluster)
         await killer.disable()
-    assert killer.operator.metrics.read("backupsync_operator_overlapping_reconciles_total") == 0
+    assert metric_sum(killer.operator.metrics, "backupsync_operator_overlapping_reconciles_total") == 0
     await cluster.stop(killer.operator)
     return outcome(cluster), killer.kills
 
@@ -142,7 +143,9 @@ def test_with_every_third_write_rejected_it_creates_the_same_objects(
             cluster.api.refuse = refuse
             await full_lifecycle(cluster)
             cluster.api.refuse = lambda *_: None
-            bugs = operator.metrics.read("backupsync_operator_reconcile_seconds_count", {"outcome": "bug"})
+            bugs = metric_sum(
+                operator.metrics, "backupsync_operator_reconcile_seconds_count", {"outcome": "bug"}
+            )
         assert bugs == 0
         return outcome(cluster)
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from kubernetes_fakes.fake_api import Object, Refusal
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.operator_metrics import metric_sum
 
 from backupsync.planner.lifecycle.job import quota_wait
 from backupsync.planner.lifecycle.types import quota_order
@@ -59,7 +60,7 @@ def test_the_oldest_waiting_job_starts_when_a_running_one_ends(run: Callable[...
         await submit_and_see_it_wait(cluster, "big-1")
         await submit_and_see_it_wait(cluster, "big-2")
         waiting = {"job_name": "big-1", "waits_for": "room"}
-        assert operator.metrics.read("backupsync_job_pending_pods", waiting) == 3
+        assert metric_sum(operator.metrics, "backupsync_job_pending_pods", waiting) == 3
 
         if end == "succeeds":
             await cluster.finish("small-aggregator-1")

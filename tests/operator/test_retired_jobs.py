@@ -8,6 +8,7 @@ import pytest
 from documents import Object, merged
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
+from monitoring.operator_metrics import metric_sum
 from tools import ROOT
 
 from backupsync import reasons
@@ -71,7 +72,9 @@ async def settle(cluster: Cluster, operator: Any) -> None:
     await cluster.api.put("pods", {"metadata": meta, "status": {"phase": "Failed"}})
     await cluster.until("a sweep", lambda: meta["name"] not in cluster.pods())
     await cluster.quiet()
-    assert operator.metrics.read("backupsync_operator_reconcile_seconds_count", {"outcome": "bug"}) == 0
+    assert (
+        metric_sum(operator.metrics, "backupsync_operator_reconcile_seconds_count", {"outcome": "bug"}) == 0
+    )
 
 
 def writes_to(cluster: Cluster, name: str) -> list[tuple[str, str, str]]:
@@ -106,7 +109,7 @@ def test_an_unfinished_job_gets_one_condition_and_nothing_else(
         async with cluster.operator() as operator:  # with a new key, as if the old one were lost
             await settle(cluster, operator)
             refused = {"job_name": name, "type": "Accepted", "status": "False"}
-            assert operator.metrics.read("backupsync_job_condition", refused) == 1
+            assert metric_sum(operator.metrics, "backupsync_job_condition", refused) == 1
         assert writes_to(cluster, name) == [("PATCH", "backupsyncjobs/status", name)]
         assert without_accepted(cluster.status(name)) == without_accepted(before)
         condition = cluster.condition("Accepted", name)
@@ -144,7 +147,7 @@ def test_a_finished_job_stays_as_it_is(run: Callable[..., Any], state: str) -> N
         await load(cluster, "finished", {"status": {"state": state}})
         async with cluster.operator() as operator:
             await settle(cluster, operator)
-            assert operator.metrics.read("backupsync_operator_jobs") == 2
+            assert metric_sum(operator.metrics, "backupsync_operator_jobs") == 2
         assert writes_to(cluster, "finished") == []
 
     run(body)
@@ -159,7 +162,7 @@ def test_a_deleted_job_leaves_only_its_checkpoint_volume(run: Callable[..., Any]
             await cluster.api.gone("backupsyncjobs", "running")
             await cluster.until("its pods are gone", lambda: not cluster.pods())
             await cluster.until(
-                "its metrics are gone", lambda: not operator.metrics.read("backupsync_job_condition")
+                "its metrics are gone", lambda: not metric_sum(operator.metrics, "backupsync_job_condition")
             )
         assert [name for _, _, name in cluster.api.objects if "running" in name] == ["running-checkpoint"]
 

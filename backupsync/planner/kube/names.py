@@ -31,6 +31,7 @@ INSTANCE_LABEL: Final = "app.kubernetes.io/instance"
 """The job's name. Without an owner reference, Argo CD would assign the object to an Application by it."""
 TRACKING_LABELS: Final = (INSTANCE_LABEL, "argocd.argoproj.io/instance")
 """The labels by which Argo CD assigns objects: its default, and the alternative that it recommends."""
+COMPONENT_LABEL: Final = "app.kubernetes.io/component"
 MANAGED_BY_LABEL: Final = "app.kubernetes.io/managed-by"
 MANAGED_BY: Final = "backupsync-operator"
 OPERATOR_SELECTOR: Final = "app.kubernetes.io/name=backupsync,app.kubernetes.io/component=operator"
@@ -185,7 +186,7 @@ def replica_labels(job: str, uid: str, replica: ReplicaId) -> dict[str, str]:
     """Return the labels of one pod."""
     return {
         **job_labels(job, uid),
-        "app.kubernetes.io/component": replica.role,
+        COMPONENT_LABEL: replica.role,
         ROLE_LABEL: replica.role,
         RANK_LABEL: str(replica.rank),
         ATTEMPT_LABEL: str(replica.attempt),

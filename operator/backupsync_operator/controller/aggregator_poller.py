@@ -9,6 +9,7 @@ import logging
 import math
 import random
 from collections.abc import Callable
+from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +19,7 @@ from msgspec import structs
 
 from backupsync.planner.kube.names import HTTP_PORT
 from backupsync.protocol.control_api import AggregatorStatus, Desired
+from backupsync_operator.controller.workqueue import cancel_all
 from backupsync_operator.k8s.kinds import Key
 
 POLL_SECONDS: Final = 1.0
@@ -42,6 +44,19 @@ class PollTarget(NamedTuple):
     token: str
     overdue_seconds: float = math.inf
     """How long the aggregator may leave requests unanswered before the planner is told that it is overdue."""
+
+
+@dataclass
+class PollState:
+    """What the polls of a job's aggregator have found."""
+
+    latest: AggregatorStatus | None = None
+    """None before the first response, and after `MAX_FAILED_POLLS`."""
+    last_answer: AggregatorStatus | None = None
+    is_new: bool = False
+    """Whether the aggregator has neither responded yet nor failed `MAX_FAILED_POLLS` polls."""
+    overdue: bool = False
+    token_accepted: bool | None = None
 
 
 class AggregatorPollers:
@@ -78,30 +93,9 @@ class AggregatorPollers:
         if poller is not None:
             poller.task.cancel()
 
-    def latest(self, key: Key) -> AggregatorStatus | None:
-        """Return the latest status; None before the first response, or after `MAX_FAILED_POLLS`."""
-        poller = self._pollers.get(key)
-        return None if poller is None else poller.latest
-
-    def last_answer(self, key: Key) -> AggregatorStatus | None:
-        """Return the last status that a job's aggregator sent, however old; None if it has sent none."""
-        poller = self._pollers.get(key)
-        return None if poller is None else poller.last_answer
-
-    def is_new(self, key: Key) -> bool:
-        """Whether the aggregator has neither responded yet nor failed `MAX_FAILED_POLLS` polls."""
-        poller = self._pollers.get(key)
-        return poller is not None and poller.is_new
-
-    def overdue(self, key: Key) -> bool:
-        """Whether a job's aggregator has left requests unanswered for its `PollTarget.overdue_seconds`."""
-        poller = self._pollers.get(key)
-        return poller is not None and poller.overdue
-
-    def token_accepted(self, key: Key) -> bool | None:
-        """Whether the aggregator accepted the bearer token of the last desired state; None before one."""
-        poller = self._pollers.get(key)
-        return None if poller is None else poller.token_accepted
+    def state(self, key: Key) -> PollState:
+        """Return what is known of a job's aggregator, which is nothing unless it is watched."""
+        return self._pollers[key].state if key in self._pollers else PollState()
 
     def send(self, key: Key, desired: Desired) -> None:
         """Send the desired state in the background, until the aggregator has it."""
@@ -113,16 +107,13 @@ class AggregatorPollers:
         """Stop all polling permanently."""
         self._closed = True
         tasks = [poller.task for poller in self._pollers.values()]
-        for key in list(self._pollers):
-            self.drop(key)
-        await asyncio.gather(*tasks, return_exceptions=True)
+        self._pollers.clear()
+        await cancel_all(tasks)
         if self._session is not None:
             await self._session.close()
 
 
 class _Poller:
-    """Polls one aggregator."""
-
     def __init__(
         self,
         session: aiohttp.ClientSession,
@@ -133,8 +124,7 @@ class _Poller:
         silenced: Callable[[], None],
     ) -> None:
         self.target = target
-        self.latest: AggregatorStatus | None = None
-        self.last_answer: AggregatorStatus | None = None
+        self.state = PollState(is_new=True)
         self._session = session
         self._enqueue = wake
         self._poll_seconds = poll_seconds
@@ -145,17 +135,11 @@ class _Poller:
         self._desired: Desired | None = None
         self._sent: Desired | None = None
         self._failed_polls = 0
-        self.overdue = False
-        self.token_accepted: bool | None = None
         self._timer: asyncio.TimerHandle | None = None
         """Runs from the first request after the latest response, and sets `overdue`."""
         self._wakeup = asyncio.Event()
         self.task = asyncio.create_task(self._run(), name=f"poll {target.uid} epoch {target.epoch}")
         self.task.add_done_callback(lambda _: self._cancel_timer())
-
-    @property
-    def is_new(self) -> bool:
-        return self.last_answer is None and self._failed_polls < MAX_FAILED_POLLS
 
     def send(self, desired: Desired) -> None:
         if desired != self._desired:
@@ -225,8 +209,8 @@ class _Poller:
             return response.status
 
     def _set_token_accepted(self, accepted: bool) -> None:
-        if accepted != self.token_accepted:
-            self.token_accepted = accepted
+        if accepted != self.state.token_accepted:
+            self.state.token_accepted = accepted
             self._enqueue()
 
     def _cancel_timer(self) -> None:
@@ -235,8 +219,8 @@ class _Poller:
         self._timer = None
 
     def _set_overdue(self, overdue: bool) -> None:
-        if overdue != self.overdue:
-            self.overdue = overdue
+        if overdue != self.state.overdue:
+            self.state.overdue = overdue
             self._enqueue()
 
     def _update(self, status: AggregatorStatus | None) -> None:
@@ -247,12 +231,13 @@ class _Poller:
             if self._failed_polls == MAX_FAILED_POLLS:
                 self._silenced()
         else:
-            self.last_answer = status
+            self.state.last_answer = status
             self._failed_polls = 0
             self._cancel_timer()
             self._set_overdue(False)
-        before = self.latest
-        self.latest = status
+        self.state.is_new = False
+        before = self.state.latest
+        self.state.latest = status
         if relevant_fields(before) != relevant_fields(status):
             self._enqueue()
 

@@ -7,13 +7,14 @@ The operator expands a claim if it can, and never deletes one; it reports any ot
 import logging
 from collections.abc import Iterator, Mapping
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.kube.checkpoint_storage import aggregator_storage, requested_size, size_of
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import KIND
+from backupsync.spec.pods import value_at
 from backupsync.spec.quantities import parse_quantity
 from backupsync.spec.storage import WarmStartSpec
 from backupsync_operator import render
@@ -25,19 +26,10 @@ from backupsync_operator.k8s.kinds import CLAIMS, JOBS
 from backupsync_operator.render import JobContext
 from backupsync_operator.status.writer import JobRecord
 
-ENDING: Final = reasons.CLAIM_ENDING
-DIFFERS: Final = reasons.CLAIM_DIFFERS
 RETRY_SECONDS: Final = 60.0
 """The pause after a failed update. An administrator may allow expansion or raise a quota at any time."""
 
 _log = logging.getLogger(__name__)
-
-
-class ClaimProblem(NamedTuple):
-    """Why a job cannot use an existing checkpoint PVC."""
-
-    reason: reasons.Reason
-    message: str
 
 
 def required_claim(context: JobContext) -> Object | None:
@@ -84,26 +76,18 @@ def deletion_message(existing: Object, uid: str) -> str:
     return ""
 
 
-def claim_problem(
-    existing: Object, wanted: Object, uid: str, *, resumes: bool = False
-) -> ClaimProblem | None:
-    """Return why the job with this `uid` cannot start on `existing`, or None.
-
-    If the job `resumes` from a checkpoint on that PVC, the message warns against deleting it.
-    """
+def claim_problem(existing: Object, wanted: Object, uid: str, *, resumes: bool = False) -> Invalid | None:
+    """Return why the job `uid` cannot start on `existing`, or None. If it `resumes`, the PVC must stay."""
     if text := deletion_message(existing, uid):
-        return ClaimProblem(ENDING, f"{text}; the job starts when the PVC is gone")
-    if (existing["metadata"].get("labels") or {}).get(names.UID_LABEL) == uid:
-        return None  # created for this job, so any difference was made by the cluster
+        return Invalid(409, reasons.CLAIM_ENDING, f"{text}; the job starts when the PVC is gone")
     differences = dict(_differences(existing, wanted))
-    return ClaimProblem(DIFFERS, _mismatch_message(existing, differences, resumes)) if differences else None
+    if not differences or _was_created_for(existing, uid):  # the cluster has then made any difference
+        return None
+    return Invalid(409, reasons.CLAIM_DIFFERS, _mismatch_message(existing, differences, resumes))
 
 
-def needs_expansion(existing: Object, wanted: Object, uid: str, *, has_trained: bool) -> bool:
-    """Whether an existing PVC is smaller than `wanted`, but otherwise usable by the job with this `uid`."""
-    differences = dict(_differences(existing, wanted))
-    is_own = (existing["metadata"].get("labels") or {}).get(names.UID_LABEL) == uid
-    return "storage" in differences and (is_own or has_trained or len(differences) == 1)
+def _was_created_for(claim: Object, uid: str) -> bool:
+    return bool(value_at(claim, "metadata", "labels", names.UID_LABEL) == uid)
 
 
 def _differences(existing: Object, wanted: Object) -> Iterator[tuple[str, str]]:
@@ -113,7 +97,8 @@ def _differences(existing: Object, wanted: Object) -> Iterator[tuple[str, str]]:
     for field in ("storageClassName", "volumeName", "volumeMode"):
         if requested.get(field) is not None and requested[field] != actual.get(field):
             yield field, f"its {field} is {actual.get(field) or 'empty'}, not {requested[field] or 'empty'}"
-    requested_class = _requested_class(existing)
+    # In the spec, the API server has filled in the default class.
+    requested_class = value_at(existing, "metadata", "annotations", names.CLASS_ANNOTATION)
     if _is_unbound(existing) and requested.get("storageClassName") is None and requested_class:
         yield "storageClassName", f"its storageClassName is {requested_class}, not the cluster's default"
     modes = actual.get("accessModes") or []
@@ -151,11 +136,6 @@ def _is_unbound(existing: Object) -> bool:
     return (existing.get("status") or {}).get("phase") == "Pending" and not existing["spec"].get("volumeName")
 
 
-def _requested_class(existing: Object) -> str:
-    """Return the StorageClass that the template named. In the spec, the API server fills in the default."""
-    return str((existing["metadata"].get("annotations") or {}).get(names.CLASS_ANNOTATION) or "")
-
-
 async def has_shared_storage(api: Api, record: JobRecord, job: BackupSyncJob) -> bool:
     """Whether the running aggregator's files are known to be reachable from other nodes."""
     progress = record.memory.progress
@@ -177,62 +157,51 @@ async def has_shared_storage(api: Api, record: JobRecord, job: BackupSyncJob) ->
     return record.shared_claim[1]
 
 
-class WarmStartSourceMissing(Invalid):
-    """The PVC with a job's starting weights (`checkpoint.from`) does not exist, or is being deleted."""
-
-    REASON = reasons.NOTHING_TO_BEGIN_WITH
-
-    def __init__(self, message: str) -> None:
-        super().__init__(409, self.REASON, f"spec.checkpoint.from{message}")
-
-
-class WarmStartSourceRunning(WarmStartSourceMissing):
+class WarmStartSourceRunning(Invalid):
     """The job whose checkpoint gives this job's starting weights (`checkpoint.from`) is still running."""
-
-    REASON = reasons.EARLIER_JOB_TRAINS
 
 
 async def check_warm_start(api: Api, context: JobContext) -> None:
-    """Raise WarmStartSourceMissing if the source PVC is missing, or its job must be awaited."""
-    warm_start = context.beginning
+    """Raise Invalid if the source PVC is missing, or its job must be awaited."""
+    warm_start = context.warm_start
     source = context.job.spec.checkpoint.from_
     if source is None or warm_start is None or warm_start.claim is None or warm_start.mounted:
         return
     claim = await api.find(CLAIMS, context.namespace, warm_start.claim)
     if not claim:
-        raise WarmStartSourceMissing(_missing_claim_message(source, warm_start.claim))
+        raise Invalid(409, reasons.NOTHING_TO_BEGIN_WITH, _missing_claim_message(source, warm_start.claim))
     if "deletionTimestamp" in claim["metadata"]:
-        raise WarmStartSourceMissing(f": the PVC {warm_start.claim} is being deleted; choose another source")
+        message = f"spec.checkpoint.from: the PVC {warm_start.claim} is being deleted; choose another source"
+        raise Invalid(409, reasons.NOTHING_TO_BEGIN_WITH, message)
     is_shared = "ReadWriteMany" in ((claim.get("spec") or {}).get("accessModes") or ())
     if source.job in (None, context.name) or (source.iteration is not None and is_shared):
         return
-    if await _is_running(api, context.namespace, str(source.job)):
-        raise WarmStartSourceRunning(_waiting_message(source, warm_start.claim))
+    job = await api.find(JOBS, context.namespace, str(source.job))
+    if job and job.get("status", {}).get("state") not in ("Succeeded", "Failed", "Suspended"):
+        raise WarmStartSourceRunning(
+            409, reasons.EARLIER_JOB_TRAINS, _waiting_message(source, warm_start.claim)
+        )
 
 
 def _waiting_message(source: WarmStartSpec, claim: str) -> str:
+    fact = f"spec.checkpoint.from.job = {source.job}: that job is still running"
     if source.iteration is None:
         return (
-            f".job = {source.job}: that job is still running, so this job waits for its final checkpoint; "
-            f"to start from its latest checkpoint now, set `claim: {claim}` instead"
+            f"{fact}, so this job waits for its final checkpoint; to start from its latest checkpoint now, "
+            f"set `claim: {claim}` instead"
         )
     return (
-        f".job = {source.job}: that job is still running, and its PVC {claim} is not ReadWriteMany, so this "
-        f"job waits; suspend that job before it deletes its checkpoint of iteration {source.iteration}"
+        f"{fact}, and its PVC {claim} is not ReadWriteMany, so this job waits; suspend that job before it "
+        f"deletes its checkpoint of iteration {source.iteration}"
     )
-
-
-async def _is_running(api: Api, namespace: str, name: str) -> bool:
-    job = await api.find(JOBS, namespace, name)
-    return bool(job) and job.get("status", {}).get("state") not in ("Succeeded", "Failed", "Suspended")
 
 
 def _missing_claim_message(source: WarmStartSpec, claim: str) -> str:
     if source.job is None:
-        return f".claim = {claim}: this PVC does not exist in the job's namespace"
+        return f"spec.checkpoint.from.claim = {claim}: this PVC does not exist in the job's namespace"
     return (
-        f".job = {source.job}: the PVC {claim} does not exist in the job's namespace; specify the PVC that "
-        "holds its checkpoints, or their path on a volume of the aggregator's template"
+        f"spec.checkpoint.from.job = {source.job}: the PVC {claim} does not exist in the job's namespace; "
+        "specify the PVC that holds its checkpoints, or their path on a volume of the aggregator's template"
     )
 
 
@@ -244,7 +213,7 @@ class ClaimUpdater:
         self._cache = cache
         self._events = events
 
-    async def update(self, record: JobRecord, context: render.JobContext) -> float | None:
+    async def update(self, record: JobRecord, context: JobContext) -> float | None:
         """Annotate the PVC, and expand it if needed. After a failure, return the seconds until a retry."""
         wanted = required_claim(context)
         existing = self._cache.children(CLAIMS, record.key).get(names.claim_name(context.name))
@@ -261,7 +230,7 @@ class ClaimUpdater:
             return RETRY_SECONDS
         return None
 
-    async def _annotate(self, record: JobRecord, existing: Object, context: render.JobContext) -> None:
+    async def _annotate(self, record: JobRecord, existing: Object, context: JobContext) -> None:
         wanted = {
             names.RESUME_ANNOTATION: context.resume_uid,
             names.RUN_DIRECTORY_ANNOTATION: context.job.spec.checkpoint.run_directory,
@@ -279,14 +248,13 @@ class ClaimUpdater:
             )
             self._events.emit(record.key, record.uid, "Normal", reasons.NOT_RESUMED, message)
 
-    async def _expand(
-        self, record: JobRecord, existing: Object, wanted: Mapping[str, Any], context: render.JobContext
-    ) -> None:
+    async def _expand(self, record: JobRecord, existing: Object, wanted: Object, context: JobContext) -> None:
         size = requested_size(wanted)
         has_ended = context.status.phase in ("Succeeded", "Failed")
         is_bound = existing["status"].get("phase") == "Bound"
-        is_too_small = needs_expansion(existing, wanted, record.uid, has_trained=context.status.begun)
-        if has_ended or not is_bound or not is_too_small:
+        differences = dict(_differences(existing, wanted))
+        is_usable = _was_created_for(existing, record.uid) or context.status.begun or len(differences) == 1
+        if has_ended or not is_bound or "storage" not in differences or not is_usable:
             return
         name = existing["metadata"]["name"]
         change = f"PVC {name} from {size_of(existing)} to {size}"

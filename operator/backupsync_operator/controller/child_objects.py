@@ -13,9 +13,9 @@ from backupsync.planner.kube import names
 from backupsync.planner.lifecycle.roles.sharding.default_shards import has_default_shards
 from backupsync.planner.lifecycle.state.plan_builder import may_redistribute
 from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
-from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.spec.job import KIND
 from backupsync_operator import render
+from backupsync_operator.clock import loop_time
 from backupsync_operator.controller import checkpoint_claims
 from backupsync_operator.controller.checkpoint_claims import check_warm_start
 from backupsync_operator.controller.job_secret_keys import job_key, job_key_id
@@ -23,6 +23,7 @@ from backupsync_operator.controller.resumed_jobs import check_claim_exists, chec
 from backupsync_operator.k8s.api import AlreadyExists, Api, Conflict, Invalid, NotFound, Object
 from backupsync_operator.k8s.informer_cache import InformerCache, owned_by
 from backupsync_operator.k8s.kinds import BUDGETS, CLAIMS, SECRETS, SERVICES, Kind, kind_of
+from backupsync_operator.render import JobContext
 from backupsync_operator.status.builder import merge_patch
 from backupsync_operator.status.writer import JobRecord
 
@@ -35,22 +36,6 @@ MAX_REJECTION_LENGTH: Final = 4096
 MAX_CONCURRENT_PODS: Final = 8
 
 
-class NameTaken(Invalid):
-    """The name of a child object is taken by an object that the job does not own."""
-
-    REASON = reasons.NAME_TAKEN
-
-
-class AwaitingGarbageCollection(NameTaken):
-    """An object of an earlier job of the same name still awaits garbage collection."""
-
-    REASON = reasons.STILL_THERE
-
-
-class UnusableClaim(Invalid):
-    """The existing checkpoint PVC differs from the one that the job requests, or is being deleted."""
-
-
 class ChildObjects:
     """Creates, changes and deletes the objects that belong to jobs, such as pods, Services and PVCs."""
 
@@ -59,15 +44,15 @@ class ChildObjects:
         self._store = store
         self._key = operator_key
 
-    async def prepare(self, record: JobRecord, context: render.JobContext, memory: JobStatus) -> None:
+    async def prepare(self, record: JobRecord, context: JobContext) -> None:
         """Create or update the job's Services, checkpoint PVC and budgets, and delete unused budgets."""
         await check_warm_start(self._api, context)
         await check_claim_exists(self._api, context)
         check_only_writer(self._store, context)
         budgets = render.budgets(context)
-        wanted = (*render.services(context, memory.aggregator.attempt), *budgets)
+        wanted = (*render.services(context, context.status.aggregator.attempt), *budgets)
         # Once the job has checkpoints, a new, empty claim could only hide that they were deleted.
-        steps = [] if memory.begun else [self.ensure_claim(record, context)]
+        steps = [] if context.status.begun else [self.ensure_claim(record, context)]
         # The steps are independent, so they run concurrently.
         steps += [self.ensure(record, body) for body in wanted]
         steps.append(self.drop_budgets(record, keep={budget["metadata"]["name"] for budget in budgets}))
@@ -75,7 +60,7 @@ class ChildObjects:
             if isinstance(failure, BaseException):
                 raise failure
 
-    async def ensure_claim(self, record: JobRecord, context: render.JobContext) -> None:
+    async def ensure_claim(self, record: JobRecord, context: JobContext) -> None:
         """Create the job's checkpoint PVC, if it has one. Raises ApiError."""
         if (claim := render.claim(context)) is None:
             return
@@ -84,18 +69,18 @@ class ChildObjects:
         except Invalid as error:
             raise checkpoint_claims.explain_refusal(error, context) from None
 
-    def check_claim(self, record: JobRecord, context: render.JobContext) -> None:
-        """Raise UnusableClaim if the checkpoint PVC is being deleted, or does not suit a new job."""
-        begun = context.status.begun or context.status.aggregator.attempt > 1
+    def check_claim(self, record: JobRecord, context: JobContext) -> None:
+        """Raise Invalid if the checkpoint PVC is being deleted, or does not suit a new job."""
         wanted = checkpoint_claims.required_claim(context)
         name = names.claim_name(context.name)
         existing = self._store.children(CLAIMS, record.key).get(name)
         if wanted is None or existing is None or not _belongs_to_job(CLAIMS, existing, record):
             return
+        begun = context.status.begun or context.status.aggregator.attempt > 1
         resumes = context.job.spec.checkpoint.resume_from is not None
         problem = checkpoint_claims.claim_problem(existing, wanted, record.uid, resumes=resumes)
-        if problem is not None and (problem.reason == checkpoint_claims.ENDING or not begun):
-            raise UnusableClaim(409, problem.reason, problem.message)
+        if problem is not None and (problem.reason == reasons.CLAIM_ENDING or not begun):
+            raise problem
 
     async def drop_budgets(self, record: JobRecord, keep: Container[str] = ()) -> None:
         """Delete the job's PodDisruptionBudgets except those in `keep`. Raises ApiError."""
@@ -104,11 +89,7 @@ class ChildObjects:
                 await self.delete(BUDGETS, existing)
 
     async def start(
-        self,
-        record: JobRecord,
-        context: render.JobContext,
-        replicas: Iterable[ReplicaId],
-        at_once: int = MAX_CONCURRENT_PODS,
+        self, record: JobRecord, context: JobContext, replicas: list[ReplicaId], at_once: int
     ) -> tuple[Rejection, ...]:
         """Create the pods in order until the API server rejects one, and return the rejections.
 
@@ -126,20 +107,18 @@ class ChildObjects:
                     except Invalid as error:
                         rejections.append(rejection(error, replica))
 
-        for stage in _stages(list(replicas), _workers_before_shards(context)):
+        for stage in _stages(replicas, _workers_before_shards(context)):
             for failure in await asyncio.gather(*map(create_pod, stage), return_exceptions=True):
                 if isinstance(failure, BaseException) and not rejections:
                     raise failure
         return tuple(rejections)
 
-    async def ensure_secret(
-        self, record: JobRecord, context: render.JobContext, *, pending: bool = False
-    ) -> None:
+    async def ensure_secret(self, record: JobRecord, context: JobContext, *, pending: bool = False) -> None:
         """Create the job's Secret unless that was tried recently; sooner if pods are `pending`."""
         if context.status.key.id not in ("", job_key_id(self._key, record.uid)):
             return  # its name stands for a key that this operator does not have
         trust_seconds = STARTING_SECONDS if pending else SECRET_SECONDS
-        now = asyncio.get_running_loop().time()
+        now = loop_time()
         if record.secret_at is None or now > record.secret_at + trust_seconds:
             await self._create(record, render.secret(context, job_key(self._key, record.uid).hex()))
             record.secret_at = now
@@ -200,8 +179,8 @@ class ChildObjects:
             if _is_orphaned(kind, created, record):
                 created = await self._adopt(kind, created, body)
             elif not _belongs_to_job(kind, created, record):
-                taken = AwaitingGarbageCollection if _owned_by_deleted_job(created, record) else NameTaken
-                raise taken(409, taken.REASON, _name_taken_message(kind, created)) from None
+                reason = reasons.STILL_THERE if _owned_by_deleted_job(created, record) else reasons.NAME_TAKEN
+                raise Invalid(409, reason, _name_taken_message(kind, created)) from None
         if kind is not SECRETS:
             self._store.put(kind, created)
 
@@ -231,7 +210,7 @@ def only_workers(rejections: Iterable[Rejection]) -> bool:
     return all(rejected.replica is not None and rejected.replica.role == "worker" for rejected in rejections)
 
 
-def _workers_before_shards(context: render.JobContext) -> int:
+def _workers_before_shards(context: JobContext) -> int:
     job = context.job
     if has_default_shards(job):
         return job.spec.aggregation.total

@@ -14,13 +14,13 @@ from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.kube.template_validation import suggest_field_at, template_of
 from backupsync.planner.lifecycle.types.observed import Rejection, ReplicaId
-from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync_operator import render
 from backupsync_operator.controller.checkpoint_claims import explain_refusal
 from backupsync_operator.controller.child_objects import MAX_REJECTION_LENGTH, rejection
 from backupsync_operator.k8s.api import AlreadyExists, Api, Invalid, Object
 from backupsync_operator.k8s.informer_cache import InformerCache
-from backupsync_operator.k8s.kinds import CLAIMS, PODS, kind_of
+from backupsync_operator.k8s.kinds import CLAIMS, kind_of
+from backupsync_operator.render import JobContext
 from backupsync_operator.status.writer import JobRecord
 
 Step = str | int
@@ -96,68 +96,53 @@ def _template_index(items: list[Any], item_value: Any, index: int) -> int | None
     return index if index < len(items) else None
 
 
-class DryRunValidator:
-    """Validates a job's pod and PVC templates with server-side dry runs, before its objects are created."""
+async def refusals(
+    api: Api, cache: InformerCache, record: JobRecord, context: JobContext, replicas: Sequence[ReplicaId]
+) -> tuple[Rejection, ...]:
+    """Dry-run the checkpoint PVC and one pod per role, unless they have passed since the last edit."""
+    first_by_part: dict[str, ReplicaId | None] = {r.role: r for r in reversed(replicas)}
+    if names.claim_name(context.name) not in cache.children(CLAIMS, record.key):
+        first_by_part["claim"] = None
+    bodies: dict[str, Object] = {}
+    for part, replica in first_by_part.items():
+        if part in record.validated:
+            continue
+        body = render.claim(context) if replica is None else render.pod(context, replica)
+        if body:
+            bodies[part] = body
+    steps = (_dry_run(api, context, first_by_part[part], body) for part, body in bodies.items())
+    results = dict(zip(bodies, await asyncio.gather(*steps, return_exceptions=True), strict=True))
+    record.validated |= {part for part, result in results.items() if result is None}
+    for result in results.values():
+        if isinstance(result, BaseException):
+            raise result
+    return tuple(result for result in results.values() if isinstance(result, Rejection))
 
-    def __init__(self, api: Api, store: InformerCache) -> None:
-        self._api = api
-        self._store = store
 
-    def due(self, record: JobRecord, memory: JobStatus) -> bool:
-        """Whether the templates should be checked. Those of a job with pods have passed already."""
-        return memory.phase == "Pending" and not self._store.owned(PODS, record.key, record.uid)
-
-    async def refused(
-        self, record: JobRecord, context: render.JobContext, replicas: Iterable[ReplicaId]
-    ) -> tuple[Rejection, ...]:
-        """Dry-run the checkpoint PVC and one pod per role, unless they have passed since the last edit."""
-        first_by_part: dict[str, ReplicaId | None] = {r.role: r for r in reversed(list(replicas))}
-        if names.claim_name(context.name) not in self._store.children(CLAIMS, record.key):
-            first_by_part["claim"] = None
-        bodies: dict[str, Object] = {}
-        for part, replica in first_by_part.items():
-            if part in record.validated:
-                continue
-            body = render.claim(context) if replica is None else render.pod(context, replica)
-            if body:
-                bodies[part] = body
-        steps = (self._dry_run(context, first_by_part[part], body) for part, body in bodies.items())
-        results = dict(zip(bodies, await asyncio.gather(*steps, return_exceptions=True), strict=True))
-        record.validated |= {part for part, result in results.items() if result is None}
-        for result in results.values():
-            if isinstance(result, BaseException):
-                raise result
-        return tuple(result for result in results.values() if isinstance(result, Rejection))
-
-    async def _dry_run(
-        self, context: render.JobContext, replica: ReplicaId | None, body: Object
-    ) -> Rejection | None:
-        try:
-            await self._api.dry_run_create(kind_of(body), context.namespace, body)
-        except AlreadyExists:  # its owner is checked when it is actually created
-            return None
-        except Invalid as error:
-            unknown = unknown_fields(str(error))
-            if not unknown:
-                refusal = explain_refusal(error, context) if replica is None else error
-                return None if _NO_DRY_RUN in str(error) else rejection(refusal, replica)
-            problems = list(dict.fromkeys(_user_field_errors(context, replica, body, unknown)))
-            if problems:
-                return Rejection(
-                    replica=replica,
-                    reason=reasons.INVALID,
-                    message="; ".join(problems)[:MAX_REJECTION_LENGTH],
-                )
-            _log.warning(
-                "job %s: this cluster does not support the fields %s, so they are dropped",
-                context.name,
-                ", ".join(unknown),
-            )
+async def _dry_run(
+    api: Api, context: JobContext, replica: ReplicaId | None, body: Object
+) -> Rejection | None:
+    try:
+        await api.create(kind_of(body), context.namespace, body, dry_run=True)
+    except AlreadyExists:  # its owner is checked when it is actually created
         return None
+    except Invalid as error:
+        unknown = unknown_fields(str(error))
+        if not unknown:
+            refusal = explain_refusal(error, context) if replica is None else error
+            return None if _NO_DRY_RUN in str(error) else rejection(refusal, replica)
+        if problems := dict.fromkeys(_user_field_errors(context, replica, body, unknown)):
+            message = "; ".join(problems)[:MAX_REJECTION_LENGTH]
+            return Rejection(replica=replica, reason=reasons.INVALID, message=message)
+        fields = ", ".join(unknown)
+        _log.warning(
+            "job %s: this cluster does not support the fields %s, so they are dropped", context.name, fields
+        )
+    return None
 
 
 def _user_field_errors(
-    context: render.JobContext, replica: ReplicaId | None, body: Object, unknown: Iterable[str]
+    context: JobContext, replica: ReplicaId | None, body: Object, unknown: Iterable[str]
 ) -> Iterator[str]:
     """Yield a message for each `unknown` path that the user's template has; `replica` is None for the PVC."""
     template: Mapping[str, Any]

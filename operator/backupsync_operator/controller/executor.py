@@ -19,23 +19,22 @@ from backupsync.planner.lifecycle.types.actions import (
     Stop,
 )
 from backupsync.planner.lifecycle.types.observed import Rejection
-from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync_operator.clock import loop_time
+from backupsync_operator.controller import dry_run
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers
 from backupsync_operator.controller.child_objects import (
     MAX_CONCURRENT_PODS,
     ChildObjects,
-    UnusableClaim,
     only_workers,
     rejection,
 )
-from backupsync_operator.controller.dry_run import DryRunValidator
 from backupsync_operator.controller.network_policies import NetworkPolicies
 from backupsync_operator.k8s.api import Api, ApiError, Invalid, NotFound
 from backupsync_operator.k8s.event_recorder import EventRecorder
 from backupsync_operator.k8s.informer_cache import InformerCache
 from backupsync_operator.k8s.kinds import JOBS, PODS
 from backupsync_operator.render import JobContext
+from backupsync_operator.render.pods import worker_annotations
 from backupsync_operator.status.writer import CreationBackoff, JobRecord
 
 MAX_BACKOFF_SECONDS: Final = 60.0
@@ -66,7 +65,6 @@ class Executor:
         self._children = children
         self._pollers = pollers
         self._events = events
-        self._dry_run = DryRunValidator(api, store)
         self._policies = NetworkPolicies(api, store, events)
 
     async def execute(self, record: JobRecord, plan: Plan, context: JobContext) -> float | None:
@@ -77,26 +75,26 @@ class Executor:
         """
         failures: list[ApiError] = []
         if plan.status.awaits_turn:
-            record.tries = CreationBackoff()
+            record.backoff = CreationBackoff()
             record.validated = frozenset()  # a dry run shows that the quota is full without creating a pod
         for action in plan.actions:
             if not isinstance(action, Start | Stop):
                 failures += await _gather_errors(self._act(record, action))
         concurrency = asyncio.Semaphore(MAX_CONCURRENT_PODS)
         stops = (action for action in plan.actions if isinstance(action, Stop))
-        failures += await _gather_errors(
-            *(self._stop(record, context, action, concurrency) for action in stops)
-        )
+        failures += await _gather_errors(*(self._stop(record, context, stop, concurrency) for stop in stops))
         starts, surges = _split_starts(plan)
-        backoff_seconds = _remaining_backoff(record.tries, starts)
-        if backoff_seconds <= 0 and starts and self._dry_run.due(record, plan.status):
+        backoff_seconds = _remaining_backoff(record.backoff, starts)
+        is_starting = backoff_seconds <= 0 and bool(starts) and plan.status.phase == "Pending"
+        # The templates of a job with pods have passed already.
+        if is_starting and not self._store.owned(PODS, record.key, record.uid):
             replicas = [start.replica for start in starts]
             replicas += [shard.id for shard in plan.status.shards]  # they may be created only later
-            rejections = await self._dry_run.refused(record, context, replicas)
+            rejections = await dry_run.refusals(self._api, self._store, record, context, replicas)
             if rejections:
-                return self._record_rejections(record, record.tries, rejections, tried=True)
+                return self._record_rejections(record, record.backoff, rejections, tried=True)
         if backoff_seconds <= 0:  # the steps are independent, so they run concurrently
-            steps = [self._sync_children(record, plan.status, context)]
+            steps = [self._sync_children(record, context)]
             if starts or surges:
                 steps.append(self._children.ensure_secret(record, context))
             failures += await _gather_errors(*steps)
@@ -106,18 +104,18 @@ class Executor:
         if backoff_seconds > 0:
             return backoff_seconds
         if starts and not rejections:
-            rejections = await self._start(record, record.tries, context, starts)
-        retry_after = self._record_rejections(record, record.tries, rejections, tried=bool(starts))
+            rejections = await self._start(record, record.backoff, context, starts)
+        retry_after = self._record_rejections(record, record.backoff, rejections, tried=bool(starts))
         surge_retry_after = None if rejections else await self._surge(record, context, surges)
         return min((pause for pause in (retry_after, surge_retry_after) if pause is not None), default=None)
 
     async def _surge(self, record: JobRecord, context: JobContext, starts: list[Start]) -> float | None:
         """Create surge pods, with a backoff of their own so that their rejection delays no other pod."""
-        backoff_seconds = record.surges.until - loop_time()
+        backoff_seconds = record.surge_backoff.until - loop_time()
         if starts and backoff_seconds > 0:
             return backoff_seconds
-        rejections = await self._start(record, record.surges, context, starts) if starts else ()
-        return self._record_rejections(record, record.surges, rejections, tried=bool(starts))
+        rejections = await self._start(record, record.surge_backoff, context, starts) if starts else ()
+        return self._record_rejections(record, record.surge_backoff, rejections, tried=bool(starts))
 
     async def _act(self, record: JobRecord, action: Action) -> None:
         match action:
@@ -153,11 +151,12 @@ class Executor:
             return False
         return True
 
-    async def _sync_children(self, record: JobRecord, memory: JobStatus, context: JobContext) -> None:
+    async def _sync_children(self, record: JobRecord, context: JobContext) -> None:
+        memory = context.status
         if memory.awaits_turn:  # its templates may not have been validated yet
             return
         if memory.active and memory.aggregator.attempt:
-            await self._children.prepare(record, context, memory)
+            await self._children.prepare(record, context)
             await self._policies.sync(record, context)
             replicas = record.view.replicas if record.view is not None else ()
             if any(r.phase == "Pending" and r.reason in ("", reasons.FAILED_MOUNT) for r in replicas):
@@ -174,9 +173,11 @@ class Executor:
         if any(action.replica.role in ("aggregator", context.place.role) for action in starts):
             try:
                 self._children.check_claim(record, context)
-            except UnusableClaim as error:
+            except Invalid as error:
                 return (rejection(error),)
-        at_once = 1 if backoff.rejected else MAX_CONCURRENT_PODS  # after a rejection, try one pod at a time
+        at_once = (
+            1 if backoff.rejected_tries else MAX_CONCURRENT_PODS
+        )  # after a rejection, try one pod at a time
         return await self._children.start(record, context, [action.replica for action in starts], at_once)
 
     def _record_rejections(
@@ -191,15 +192,13 @@ class Executor:
         backoff.rejections = rejections
         record.untried = record.untried and not is_first_result
         if not rejections:
-            backoff.rejected = 0
+            backoff.rejected_tries = 0
             return 0.0 if changed else None
-        backoff.rejected += 1
-        pause_seconds = rejection_backoff(backoff.rejected)
-        if all(
-            rejected.reason in TRANSIENT_REASONS or aggregator_over_quota(rejected) for rejected in rejections
-        ):
-            pause_seconds = min(pause_seconds, SHORT_BACKOFF_SECONDS)
-        if record.memory.pending_since is not None and all(r.quota is not None for r in rejections):
+        backoff.rejected_tries += 1
+        pause_seconds = rejection_backoff(backoff.rejected_tries)
+        ends_soon = all(r.reason in TRANSIENT_REASONS or aggregator_over_quota(r) for r in rejections)
+        is_over_quota = all(r.quota is not None for r in rejections)
+        if ends_soon or (is_over_quota and record.memory.pending_since is not None):
             pause_seconds = min(pause_seconds, SHORT_BACKOFF_SECONDS)
         if record.memory.quota_wait is not None:
             pause_seconds = min(pause_seconds, TURN_BACKOFF_SECONDS)
@@ -257,7 +256,7 @@ async def _gather_errors(*steps: Coroutine[None, None, None]) -> list[ApiError]:
 
 async def protect_workers(api: Api, store: InformerCache, record: JobRecord, context: JobContext) -> None:
     """Add the do-not-disrupt annotation to the workers that were created without it."""
-    defaults = context.kind.worker_annotations(context.status)
+    defaults = worker_annotations(context)
     if not (defaults and context.job.spec.program.saves_on_sigterm and context.status.active):
         return
     for name, pod in store.owned(PODS, record.key, record.uid).items():

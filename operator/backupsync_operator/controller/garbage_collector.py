@@ -9,16 +9,17 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from backupsync.planner.kube import names
 from backupsync.spec.retired import job_of_retired_pod
+from backupsync_operator.clock import loop_time
 from backupsync_operator.controller.child_objects import ChildObjects
 from backupsync_operator.controller.workqueue import MAX_DOUBLINGS, WorkQueue
 from backupsync_operator.k8s.api import Api, ApiError, Invalid
 from backupsync_operator.k8s.informer_cache import InformerCache, Object, key_of
-from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, PODS, WORKLOADS, Key, Kind
+from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, PODS, WORKLOADS, Kind
 from backupsync_operator.k8s.nodes import node_state
 
 SELECTOR: Final = f"{names.MANAGED_BY_LABEL}={names.MANAGED_BY}"
@@ -44,9 +45,6 @@ class GarbageCollector:
         children: ChildObjects,
         queue: WorkQueue,
         namespaces: tuple[str, ...],
-        *,
-        clock: Callable[[], float] = time.time,
-        sweep_seconds: float = SWEEP_SECONDS,
     ) -> None:
         self._api = api
         self._store = store
@@ -54,8 +52,6 @@ class GarbageCollector:
         self._queue = queue
         self._namespaces: tuple[str | None, ...] = namespaces or (None,)
         self._cluster_wide = not namespaces
-        self._clock = clock
-        self._sweep_seconds = sweep_seconds
         self._resync_requested = asyncio.Event()
         self._failures: dict[str | None, int] = {}
         """By namespace (None: the whole cluster), how many relists in a row have failed."""
@@ -66,27 +62,24 @@ class GarbageCollector:
 
     async def run(self) -> None:
         """Resync the cache and delete orphaned pods until cancelled. Failures are logged and retried."""
-        loop = asyncio.get_running_loop()
-        due = dict.fromkeys(self._namespaces, loop.time() + LIST_SECONDS)
+        due = dict.fromkeys(self._namespaces, loop_time() + LIST_SECONDS)
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(min(loop.time() + self._sweep_seconds, *due.values())):
+                async with asyncio.timeout_at(min(loop_time() + SWEEP_SECONDS, *due.values())):
                     await self._resync_requested.wait()
             requested = self._resync_requested.is_set()
             self._resync_requested.clear()
             try:
                 for namespace in self._namespaces:
-                    if requested or loop.time() >= due[namespace]:
-                        due[namespace] = loop.time() + LIST_SECONDS  # in case `prune` raises
-                        due[namespace] = loop.time() + await self.prune(namespace)
+                    if requested or loop_time() >= due[namespace]:
+                        due[namespace] = loop_time() + LIST_SECONDS  # in case `prune` raises
+                        due[namespace] = loop_time() + await self.prune(namespace)
                 await self.force_delete_stuck_pods()
                 await self.delete_orphaned_pods()
             except ApiError as error:
                 _log.warning("garbage collection failed: %s", error)
             except Exception:  # one bad object must not stop the operator
-                _log.exception(
-                    "internal error in garbage collection; retrying in %.0f s", self._sweep_seconds
-                )
+                _log.exception("internal error in garbage collection; retrying in %.0f s", SWEEP_SECONDS)
 
     async def prune(self, namespace: str | None) -> float:
         """Drop a namespace's deleted objects from the cache, and return the seconds until the next relist."""
@@ -131,20 +124,14 @@ class GarbageCollector:
     async def delete_orphaned_pods(self) -> None:
         """Delete the pods of deleted jobs that have no owner reference. Raises ApiError."""
         for pod in [pod for pod in self._store.objects(PODS) if self._is_ownerless(pod)]:
-            key = key_of(PODS, pod)
+            if (key := key_of(PODS, pod)) is None:
+                continue
             with _ignore_rejection():
-                if key is not None and await self._uid(key) != _uid_of_job(pod):
-                    _log.info(
-                        "pod %s/%s: deleting it, because its job was deleted",
-                        key.namespace,
-                        pod["metadata"]["name"],
-                    )
+                job = await self._api.find(JOBS, key.namespace, key.name)  # the cache may lag
+                if not job or job["metadata"]["uid"] != _uid_of_job(pod):
+                    name = pod["metadata"]["name"]
+                    _log.info("pod %s/%s: deleting it, because its job was deleted", key.namespace, name)
                     await self._children.delete(PODS, pod)
-
-    async def _uid(self, key: Key) -> str:
-        """Read a job's uid from the API server, as the cache may lag; empty if the job does not exist."""
-        job = await self._api.find(JOBS, key.namespace, key.name)
-        return str(job["metadata"]["uid"]) if job else ""
 
     def _is_ownerless(self, pod: Object) -> bool:
         meta = pod["metadata"]
@@ -154,17 +141,14 @@ class GarbageCollector:
             return False
         return self._job_is_deleted(pod)
 
-    def _job_of(self, kind: Kind, child: Object) -> Object | None:
-        key = key_of(kind, child)
-        return None if key is None else self._store.job(key)
-
     def _job_is_deleted(self, pod: Object) -> bool:
-        job = self._job_of(PODS, pod)
+        key = key_of(PODS, pod)
+        job = None if key is None else self._store.job(key)
         return job is None or _is_deleting(job) or job["metadata"]["uid"] != _uid_of_job(pod)
 
     def _is_on_lost_node(self, pod: Object) -> bool:
         nodes = self._store.nodes if self._cluster_wide else None
-        node = node_state(pod, nodes, self._clock(), LOST_SECONDS, self._store.deleted_nodes)
+        node = node_state(pod, nodes, time.time(), LOST_SECONDS, self._store.deleted_nodes)
         return node.lost and _is_replica(pod)
 
 

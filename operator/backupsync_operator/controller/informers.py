@@ -19,6 +19,7 @@ import aiohttp
 import kopf
 
 from backupsync.planner.kube import names
+from backupsync_operator.clock import loop_time
 from backupsync_operator.controller.garbage_collector import SELECTOR
 from backupsync_operator.controller.workqueue import WorkQueue, cancel_all
 from backupsync_operator.k8s.informer_cache import InformerCache
@@ -47,7 +48,6 @@ _NAMESPACE_FORBIDDEN: Final = re.compile(r"/namespaces/([^/]+)/.* -> APIForbidde
 """Matches kopf's message for a request that is forbidden in one namespace."""
 HEALTHY_WATCH_SECONDS: Final = 60.0
 """How long a watch must have run to count as healthy, so that its next failure resets the backoff."""
-PREFIX: Final = names.GROUP
 SERVER_SECONDS: Final = 300
 """Server-side timeout of a watch, which then resumes from its last resourceVersion."""
 BACKOFFS: Final = (0.1, 0.5, 1.0, 2.0, 3.0, 5.0, 8.0)
@@ -88,9 +88,9 @@ class OutageLogFilter(logging.Filter):
         is_new = now > self._failed_at.get(namespace, float("-inf")) + OUTAGE_END_SECONDS
         self._failed_at[namespace] = now
         cause = error or text.rpartition(" -> ")[2]
-        problem = (
-            f"namespace {namespace} cannot be watched" if forbidden else "the API server is not responding"
-        )
+        problem = "the API server is not responding"
+        if forbidden:
+            problem = f"namespace {namespace} cannot be watched"
         if login_failed:
             problem = "the API server rejected the operator's credentials"
             cause = getattr(error, "__cause__", None) or cause
@@ -130,15 +130,14 @@ async def restart_on_failure(
 
     One unexpected response, such as 401 or 404 from a starting API server, ends all of kopf's watches.
     """
-    loop = asyncio.get_running_loop()
     remaining_pauses = iter(pauses)
     while True:
-        started = loop.time()
+        started = loop_time()
         try:
             return await watch()
         except Exception as error:
             await cancel_watchers(namespace)
-            if loop.time() > started + HEALTHY_WATCH_SECONDS:
+            if loop_time() > started + HEALTHY_WATCH_SECONDS:
                 remaining_pauses = iter(pauses)
             pause = next(remaining_pauses, None)
             if pause is None:
@@ -151,12 +150,8 @@ async def restart_on_failure(
 
 async def cancel_watchers(namespace: str | None) -> None:
     """Cancel the watcher tasks that a failed kopf instance leaves running, found by their names."""
-    await cancel_all([task for task in asyncio.all_tasks() if _is_watcher(task, namespace)])
-
-
-def _is_watcher(task: "asyncio.Task[object]", namespace: str | None) -> bool:
-    name = task.get_name()
-    return name.startswith("watcher for ") and name.endswith(f"@{namespace}")
+    watchers = (task for task in asyncio.all_tasks() if task.get_name().startswith("watcher for "))
+    await cancel_all([task for task in watchers if task.get_name().endswith(f"@{namespace}")])
 
 
 class Informers:
@@ -252,7 +247,7 @@ class Informers:
             self._on_event(scope, kind, event["type"], dict(body))
 
     def _on_event(self, scope: str | None, kind: Kind, change: str | None, body: dict[str, Any]) -> None:
-        now = asyncio.get_running_loop().time()
+        now = loop_time()
         if scope not in self._synced:
             self._synced[scope] = now
             # The scope is now synced: reconcile each of its jobs once.
@@ -293,18 +288,13 @@ class _AllTasks(frozenset["asyncio.Task[Any]"]):
 class _NoDiffStorage(kopf.DiffBaseStorage):
     """Disables kopf's diffing, which no handler needs and which copies each object at each event."""
 
-    def build(
-        self,
-        *,
-        body: kopf.Body,  # noqa: ARG002
-        extra_fields: Iterable[Any] | None = None,  # noqa: ARG002
-    ) -> kopf.BodyEssence:
+    def build(self, **_: Any) -> kopf.BodyEssence:
         return kopf.BodyEssence()
 
-    def fetch(self, *, body: kopf.Body) -> kopf.BodyEssence | None:  # noqa: ARG002
+    def fetch(self, **_: Any) -> None:
         return None
 
-    def store(self, *, body: kopf.Body, patch: kopf.Patch, essence: kopf.BodyEssence) -> None:
+    def store(self, **_: Any) -> None:
         pass
 
 
@@ -322,8 +312,8 @@ def informer_settings() -> kopf.OperatorSettings:
     settings.queueing.exit_timeout = 0.5
     settings.process.ultimate_exiting_timeout = None
     # Unused, but must not collide with those of another kopf operator.
-    settings.persistence.finalizer = f"{PREFIX}/never"
-    settings.persistence.progress_storage = kopf.AnnotationsProgressStorage(prefix=PREFIX)
+    settings.persistence.finalizer = f"{names.GROUP}/never"
+    settings.persistence.progress_storage = kopf.AnnotationsProgressStorage(prefix=names.GROUP)
     settings.persistence.diffbase_storage = _NoDiffStorage()
     for kind in (*CHILDREN, WORKLOADS):
         settings.watching.label_selectors[kind.group, kind.version, kind.plural] = SELECTOR

@@ -111,15 +111,11 @@ def resolve_shards(job: BackupSyncJob, record: JobRecord) -> BackupSyncJob:
     aggregation = job.spec.aggregation
     if aggregation.shards != "Auto":
         return job
-    if not _is_starting(record.memory):
+    if record.memory.start_time is not None and record.memory.phase != "Suspended":
         # The status lists the shards before any pod is created.
         return with_shards(job, len(record.base.get("shards") or ()))
     is_port_taken = aggregation.wire.port == SHARD_CONTROL_PORT
     return with_shards(job, 1 if is_port_taken else auto_shard_count(job.spec))
-
-
-def _is_starting(memory: JobStatus) -> bool:
-    return memory.start_time is None or memory.phase == "Suspended"
 
 
 def job_context(settings: Settings, record: JobRecord, job: BackupSyncJob, memory: JobStatus) -> JobContext:

@@ -4,8 +4,8 @@ Almost all of it comes from the informer cache and from the pollers, which run i
 events of pending pods and of their claims, and the user's own PVCs, are read from the API server.
 """
 
-from collections.abc import Callable
-from dataclasses import replace
+import time
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from msgspec import structs
@@ -16,11 +16,10 @@ from backupsync.planner.lifecycle.roles.aggregator import overdue_seconds
 from backupsync.planner.lifecycle.types.observed import Observed, ReplicaId
 from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.planner.stragglers.samples import Samples
-from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.protocol.launch_config import control_token
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.controller import claim_diagnosis
-from backupsync_operator.controller.aggregator_poller import AggregatorPollers, PollTarget
+from backupsync_operator.controller.aggregator_poller import AggregatorPollers, PollState, PollTarget
 from backupsync_operator.controller.checkpoint_claims import deletion_message, has_shared_storage
 from backupsync_operator.controller.job_secret_keys import job_key, job_key_id
 from backupsync_operator.controller.job_spec import job_context
@@ -53,107 +52,92 @@ class Observation(NamedTuple):
     """Whether only events say why a pod is pending. They are not watched, so the job must be requeued."""
 
 
+@dataclass(frozen=True, kw_only=True)
 class JobObserver:
     """Collects the planner's inputs, and points the background pollers at the job's current aggregator."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        api: Api,
-        cache: InformerCache,
-        *,
-        operator_key: bytes,
-        term: int,
-        suspicions: SuspicionStore,
-        pollers: AggregatorPollers,
-        sample_poller: PrometheusPoller | None,
-        placeholders: Placeholders,
-        namespaces: NamespaceTracker,
-        clock: Callable[[], float],
-    ) -> None:
-        self._settings = settings
-        self._api = api
-        self._cache = cache
-        self._operator_key = operator_key
-        self._term = term
-        self._suspicions = suspicions
-        self._pollers = pollers
-        self._sample_poller = sample_poller
-        self._placeholders = placeholders
-        self._namespaces = namespaces
-        self._clock = clock
+    settings: Settings
+    api: Api
+    cache: InformerCache
+    operator_key: bytes
+    term: int
+    suspicions: SuspicionStore
+    pollers: AggregatorPollers
+    sample_poller: PrometheusPoller | None
+    placeholders: Placeholders
+    namespaces: NamespaceTracker
 
     async def observe(self, record: JobRecord, job: BackupSyncJob, grant: Grant) -> Observation:
         """Collect the inputs of a job's reconcile, and update its `record`."""
         observed = self._from_caches(record, job, grant)
         needs_pod_events = any(map(pod_observer.is_pending_without_reason, observed.replicas))
-        written_spec = (self._cache.job(record.key) or {}).get("spec", {})
+        written_spec = (self.cache.job(record.key) or {}).get("spec", {})
         observed = await self._with_pod_events(record, observed, written_spec)
         observed = await self._with_claim_events(record, observed)
         needs_pod_events |= record.pending_claims.needs_refresh
-        shared_storage = await has_shared_storage(self._api, record, job)
-        placeholders = self._placeholders.observe(record, self._clock())
+        shared_storage = await has_shared_storage(self.api, record, job)
+        placeholders = self.placeholders.observe(record, time.time())
         observed = structs.replace(observed, shared_storage=shared_storage, placeholders=placeholders)
         return Observation(job, grant, observed, needs_pod_events)
 
     def suspected_nodes(self) -> tuple[str, ...]:
         """Return the nodes that new pods avoid, because a job suspects them of being slow."""
-        return suspects(self._suspicions.current(), self._cache.nodes)
+        return suspects(self.suspicions.current(), self.cache.nodes)
 
     def aggregator_pod(self, record: JobRecord, memory: JobStatus) -> Object | None:
         """Return the pod of the job's current aggregator, or None."""
         name = names.pod_name(record.key.name, ReplicaId("aggregator", 0, memory.aggregator.attempt))
-        return self._cache.owned(PODS, record.key, record.uid).get(name)
+        return self.cache.owned(PODS, record.key, record.uid).get(name)
 
     def _from_caches(self, record: JobRecord, job: BackupSyncJob, grant: Grant) -> Observed:
-        record.last_answer = self._pollers.last_answer(record.key) or record.last_answer
-        reported = self._aggregator_status(record, job)
-        pods = self._cache.owned(PODS, record.key, record.uid)
-        nodes = self._cache.nodes if self._settings.cluster_wide else None
+        record.last_answer = self.pollers.state(record.key).last_answer or record.last_answer
+        polled = self._poll_aggregator(record, job)
+        pods = self.cache.owned(PODS, record.key, record.uid)
+        nodes = self.cache.nodes if self.settings.cluster_wide else None
         grace = job.spec.run_policy.node_lost_grace_seconds
-        context = job_context(self._settings, record, job, record.memory)
+        context = job_context(self.settings, record, job, record.memory)
         place = context.place
-        deleted_nodes = self._cache.deleted_nodes
-        replicas = pod_observer.replicas(pods.values(), reported, nodes, self._clock(), grace, deleted_nodes)
-        removed = (pod for pod in self._cache.removed_pods(record.key) if owned_by(pod, record.uid))
-        worker_nodes = {replica.node for replica in replicas if replica.id.role == "worker"}
-        known_worker_nodes = {
-            name: self._cache.nodes[name] for name in worker_nodes if name in self._cache.nodes
-        }
+        deleted_nodes = self.cache.deleted_nodes
+        replicas = pod_observer.replicas(
+            pods.values(), polled.latest, nodes, time.time(), grace, deleted_nodes
+        )
+        removed = (pod for pod in self.cache.removed_pods(record.key) if owned_by(pod, record.uid))
+        used_nodes = {replica.node for replica in replicas if replica.id.role == "worker"}
+        worker_nodes = {name: self.cache.nodes[name] for name in used_nodes if name in self.cache.nodes}
         return Observed(
-            replicas=with_notices(replicas, nodes or {}, self._settings.notice_keys),
-            removed=pod_observer.replicas(removed, None, None, self._clock(), grace),
-            aggregator=reported,
+            replicas=with_notices(replicas, nodes or {}, self.settings.notice_keys),
+            removed=pod_observer.replicas(removed, None, None, time.time(), grace),
+            aggregator=polled.latest,
             last_answer=record.last_answer,
-            awaits_first_poll=self._pollers.is_new(record.key),
-            aggregator_overdue=self._pollers.overdue(record.key),
+            awaits_first_poll=polled.is_new,
+            aggregator_overdue=polled.overdue,
             samples=self._samples(record, job),
             suspect_nodes=self.suspected_nodes(),
-            single_node=is_single_node(self._cache.nodes),
+            single_node=is_single_node(self.cache.nodes),
             spreads_gpu_workers=spreads_gpu_workers(context),
-            workers_on_karpenter=has_karpenter(known_worker_nodes),
+            workers_on_karpenter=has_karpenter(worker_nodes),
             shards_follow_workers=follows_workers(replace(context, placements=grant.placements)),
-            samples_interval=self._settings.prometheus_interval_seconds,
-            held=grant.turn.held,
-            evicted=grant.turn.evicted,
-            has_queue_quota=grant.turn.capacity is not None,
-            term=self._term,
+            samples_interval=self.settings.prometheus_interval_seconds,
+            held=grant.admission.held,
+            evicted=grant.admission.evicted,
+            has_queue_quota=grant.admission.capacity is not None,
+            term=self.term,
             uses_pods=True,
             durable=place.durable,
             place=place.message,
             checkpoint_loss_cause=self._checkpoint_loss(record, place),
             gathers_files=gathers_files(context.job),
             resume_advice=resume_advice(context),
-            rejections=record.rejections + grant.rejections,
-            namespace=self._namespaces.observe(record.key),
+            rejections=record.backoff.rejections + record.surge_backoff.rejections + grant.rejections,
+            namespace=self.namespaces.observe(record.key),
             untried=record.untried,
-            key_id=job_key_id(self._operator_key, record.uid),
-            key_accepted=self._pollers.token_accepted(record.key),
+            key_id=job_key_id(self.operator_key, record.uid),
+            key_accepted=polled.token_accepted,
         )
 
     async def _with_pod_events(self, record: JobRecord, observed: Observed, spec: Object) -> Observed:
-        pods = self._cache.owned(PODS, record.key, record.uid)
-        await record.pod_events.refresh(self._api, observed.replicas, pods, self._clock())
+        pods = self.cache.owned(PODS, record.key, record.uid)
+        await record.pod_events.refresh(self.api, observed.replicas, pods, time.time())
         replicas = tuple(
             claim_diagnosis.explain_config_map(replica, spec, record.key.namespace)
             for replica in map(record.pod_events.explained, observed.replicas)
@@ -161,14 +145,14 @@ class JobObserver:
         return structs.replace(observed, replicas=replicas)
 
     async def _with_claim_events(self, record: JobRecord, observed: Observed) -> Observed:
-        pods = self._cache.owned(PODS, record.key, record.uid)
-        cached_claims = self._cache.children(CLAIMS, record.key)
-        await record.pending_claims.refresh(self._api, pods.values(), cached_claims, self._clock())
-        job = self._cache.job(record.key)
+        pods = self.cache.owned(PODS, record.key, record.uid)
+        cached_claims = self.cache.children(CLAIMS, record.key)
+        await record.pending_claims.refresh(self.api, pods.values(), cached_claims, time.time())
+        job = self.cache.job(record.key)
         if job is None or not record.pending_claims.needs_refresh:
             return observed
         diagnoses = {
-            name: claim_diagnosis.diagnose(record.pending_claims.of_pod(pod), job, self._clock())
+            name: claim_diagnosis.diagnose(record.pending_claims.of_pod(pod), job, time.time())
             for name, pod in pods.items()
         }
         replicas = tuple(
@@ -182,7 +166,7 @@ class JobObserver:
         if place.kind != "Claim" or not record.memory.begun or record.memory.aggregator.durable is False:
             return ""
         name = names.claim_name(record.key.name)
-        claim = self._cache.children(CLAIMS, record.key).get(name)
+        claim = self.cache.children(CLAIMS, record.key).get(name)
         if claim is None and record.memory.restored_as:
             return (
                 f"PVC {name} was deleted, or was not restored with its labels before the job; restore the "
@@ -191,30 +175,29 @@ class JobObserver:
             )
         return f"PVC {name} was deleted" if claim is None else deletion_message(claim, record.uid)
 
-    def _aggregator_status(self, record: JobRecord, job: BackupSyncJob) -> AggregatorStatus | None:
-        """Keep polling the current aggregator while its pod runs, and return its latest status."""
+    def _poll_aggregator(self, record: JobRecord, job: BackupSyncJob) -> PollState:
+        """Keep polling the current aggregator while its pod runs, and return what is known of it."""
         epoch = record.memory.aggregator.attempt
         pod = self.aggregator_pod(record, record.memory)
         status = {} if pod is None else pod["status"]
         if pod_status.runs(status, "aggregator") and status.get("podIP"):
-            token = control_token(job_key(self._operator_key, record.uid))
+            token = control_token(job_key(self.operator_key, record.uid))
             uid = training_uid(job, record.memory.origin or record.uid)
             seconds = overdue_seconds(job.spec.aggregation.wire)
-            self._pollers.watch(record.key, PollTarget(uid, epoch, str(status["podIP"]), token, seconds))
+            self.pollers.watch(record.key, PollTarget(uid, epoch, str(status["podIP"]), token, seconds))
         else:
-            self._pollers.drop(record.key)  # its final status is in the pod's termination message
-        reported = self._pollers.latest(record.key)
-        return reported if reported is not None and reported.epoch == epoch else None
+            self.pollers.drop(record.key)  # its final status is in the pod's termination message
+        return self.pollers.state(record.key)
 
     def _samples(self, record: JobRecord, job: BackupSyncJob) -> Samples | None:
         """Keep polling Prometheus, if any, while the aggregator runs, and return the latest samples."""
-        if self._sample_poller is None:
+        if self.sample_poller is None:
             return None
         pod = self.aggregator_pod(record, record.memory)
         if pod is None or not pod_status.runs(pod["status"], "aggregator"):
-            self._sample_poller.drop(record.key)
+            self.sample_poller.drop(record.key)
             return None
         epoch = record.memory.aggregator.attempt
         stale_after = job.spec.stragglers.stale_seconds
-        self._sample_poller.watch(record.key, JobQuery(*record.key, record.uid, epoch, stale_after))
-        return self._sample_poller.latest(record.key)
+        self.sample_poller.watch(record.key, JobQuery(*record.key, record.uid, epoch, stale_after))
+        return self.sample_poller.latest(record.key)

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 from backupsync import reasons
@@ -28,20 +28,14 @@ RECHECK_SECONDS: Final = 2.0
 _log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True)
 class Placeholders:
     """Creates, withdraws and deletes the placeholders of all jobs."""
 
-    def __init__(
-        self,
-        store: InformerCache,
-        children: ChildObjects,
-        notice_keys: tuple[str, ...],
-        wake: Callable[[Key], None],
-    ) -> None:
-        self._store = store
-        self._children = children
-        self._notice_keys = notice_keys
-        self._wake = wake
+    store: InformerCache
+    children: ChildObjects
+    notice_keys: tuple[str, ...]
+    wake: Callable[[Key], None]
 
     def observe(self, record: JobRecord, now: float) -> tuple[Placeholder, ...]:
         """Return the state of the job's placeholders, including those that the API server has rejected."""
@@ -86,7 +80,7 @@ class Placeholders:
             del record.rejected_placeholders[number]
         for number, pod in self._pods(record).items():
             if number not in wanted:
-                await self._children.delete(PODS, pod, 0.0)
+                await self.children.delete(PODS, pod, 0.0)
 
     async def _create_missing(self, record: JobRecord, context: JobContext) -> bool:
         """Create the job's placeholder pod if it is missing. Return False if the API server rejects it."""
@@ -95,11 +89,11 @@ class Placeholders:
         if relocation is None or relocation.stage != "Reserving" or relocation.placeholder in skipped:
             return True
         number = relocation.placeholder
-        context = replace(context, leaving=terminating_nodes(self._store.nodes, self._notice_keys))
+        context = replace(context, leaving=terminating_nodes(self.store.nodes, self.notice_keys))
         name = names.placeholder_name(record.key.name, number)
         _log.info("job %s: starting %s: %s", record.key, name, relocation.cause)
         try:
-            await self._children.ensure(record, placeholder_pod(context, relocation))
+            await self.children.ensure(record, placeholder_pod(context, relocation))
         except Invalid as error:
             rejected = rejection(error)
             record.rejected_placeholders[number] = Placeholder(
@@ -115,20 +109,20 @@ class Placeholders:
                 continue
             job.withdrawn_placeholders.add(number)
             try:
-                await self._children.delete(PODS, pod, 0.0)
+                await self.children.delete(PODS, pod, 0.0)
             except Invalid as error:  # another tenant's namespace must not block this job
                 _log.warning("job %s: cannot delete %s: %s", job.key, pod["metadata"]["name"], error)
             else:
-                self._wake(job.key)
+                self.wake(job.key)
 
     def _pods(self, record: JobRecord) -> dict[int, Object]:
-        pods = self._store.owned(PODS, record.key, record.uid)
+        pods = self.store.owned(PODS, record.key, record.uid)
         numbered = ((names.placeholder_number(name), pod) for name, pod in pods.items())
         return {number: pod for number, pod in numbered if number is not None}
 
     def _state_of(self, number: int, pod: Object, now: float) -> Placeholder:
         status = pod["status"]
-        node = node_state(pod, self._store.nodes, now, 0.0, self._store.deleted_nodes)
+        node = node_state(pod, self.store.nodes, now, 0.0, self.store.deleted_nodes)
         container = pod_status.container_status(status, names.PLACEHOLDER_CONTAINER)
         ended = pod_status.state(container, "terminated")
         problem = ""
@@ -138,7 +132,7 @@ class Placeholders:
             problem = f"has ended: {status.get('message') or ended.get('message') or ended.get('reason')}"
         elif not node.ready:
             problem = f"is on node {node.name}, which is unreachable"
-        elif notice := notice_of(self._store.nodes.get(node.name), self._notice_keys):
+        elif notice := notice_of(self.store.nodes.get(node.name), self.notice_keys):
             problem = f"is on node {node.name}, which is about to be removed ({notice})"
         unscheduled = pod_status.condition(status, "PodScheduled").get("message")
         return Placeholder(

@@ -22,7 +22,7 @@ from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import Api, Invalid, Object
 from backupsync_operator.k8s.informer_cache import InformerCache
 from backupsync_operator.k8s.kinds import CLAIMS, PODS
-from backupsync_operator.render import project
+from backupsync_operator.render import JobContext, project
 from backupsync_operator.status.writer import JobRecord
 
 
@@ -32,7 +32,6 @@ class IncompleteUpload(NamedTuple):
     reason: reasons.Reason
     message: str
     requeue_after: float = MAX_BACKOFF_SECONDS
-    """Seconds after which to requeue the job."""
 
 
 class ProjectUploads:
@@ -44,7 +43,7 @@ class ProjectUploads:
         self._children = children
         self._claims = claims
 
-    async def reconcile(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
+    async def reconcile(self, record: JobRecord, context: JobContext) -> IncompleteUpload | None:
         """Manage a new job's upload pod. Return why the job must wait, or None if it need not."""
         was_planned = bool(record.memory.conditions)
         if was_planned or project.archive_file(context) is None:
@@ -74,7 +73,7 @@ class ProjectUploads:
             message = diagnosis.message if diagnosis.is_stuck else f"waiting for {diagnosis.message}"
         return IncompleteUpload(pending.reason, message, pod_observer.EVENT_READ_SECONDS)
 
-    async def _start(self, record: JobRecord, context: render.JobContext) -> IncompleteUpload | None:
+    async def _start(self, record: JobRecord, context: JobContext) -> IncompleteUpload | None:
         """Create the PVCs and the upload pod, and return what prevents that, if anything."""
         aggregator = render.pod(context, ReplicaId("aggregator", 0, 1))
         # The checkpoint claim comes first, so that the archive's claim cannot use up its quota.
@@ -109,9 +108,8 @@ def _state_of(pod: str, status: Object) -> IncompleteUpload | None:
         why = status.get("message") or pod_status.termination_message(ended) or ended.get("reason")
         return _failed(f"pod {pod} has ended: {why}")
     if pod_status.runs(status, names.UPLOAD_CONTAINER):
-        return IncompleteUpload(
-            reasons.UPLOAD_PENDING, "waiting for `backupsync submit` to upload the project"
-        )
+        message = "waiting for `backupsync submit` to upload the project"
+        return IncompleteUpload(reasons.UPLOAD_PENDING, message)
     unscheduled = pod_status.condition(status, "PodScheduled").get("message")
     why = unscheduled or pod_status.waiting_reason(status, names.UPLOAD_CONTAINER)
     if "unbound immediate" in str(why):

@@ -131,33 +131,31 @@ class Reconciler:
         pollers: AggregatorPollers,
         events: EventRecorder,
         metrics: OperatorMetrics,
-        sample_poller: PrometheusPoller | None = None,
-        wake: Callable[[Key], None] = lambda _: None,
-        clock: Callable[[], float] = time.time,
+        sample_poller: PrometheusPoller | None,
+        wake: Callable[[Key], None],
     ) -> None:
         self._settings = settings
         self._api = api
         self._cache = cache
-        self._clock = clock
         self._pollers = pollers
         self._events = events
         self._metrics = metrics
         self._suspicions = suspicions
         self._sample_poller = sample_poller
         self._enqueue = wake
-        self._writer = StatusWriter(api, clock)
+        self._writer = StatusWriter(api, time.time)
         children = ChildObjects(api, cache, operator_key)
         self._executor = Executor(api, cache, children, pollers, events)
         self._claims = ClaimUpdater(api, cache, events)
         self._uploads = ProjectUploads(api, cache, children, self._claims)
         self._placeholders = Placeholders(cache, children, settings.notice_keys, wake)
-        self._kueue = WorkloadReconciler(api, cache, clock, events) if settings.kueue else None
+        self._kueue = WorkloadReconciler(api, cache, events) if settings.kueue else None
         self._records: dict[Key, JobRecord] = {}
-        self._namespaces = NamespaceTracker(cache, clock, wake)
+        self._namespaces = NamespaceTracker(cache, time.time, wake)
         self._observer = JobObserver(
-            settings,
-            api,
-            cache,
+            settings=settings,
+            api=api,
+            cache=cache,
             operator_key=operator_key,
             term=term,
             suspicions=suspicions,
@@ -165,7 +163,6 @@ class Reconciler:
             sample_poller=sample_poller,
             placeholders=self._placeholders,
             namespaces=self._namespaces,
-            clock=clock,
         )
         self.progress = ProgressWriter(
             self._write_progress, rate=settings.status_writes_per_second, interval=settings.progress_seconds
@@ -203,7 +200,7 @@ class Reconciler:
         if state in ("Succeeded", "Failed"):
             return None
         self._metrics.each_job.refused(key, reasons.UNSUPPORTED_JOB)
-        await retired_jobs.mark_unsupported(self._api, self._cache, key, resource, self._clock())
+        await retired_jobs.mark_unsupported(self._api, self._cache, key, resource, time.time())
         return RESYNC_SECONDS  # a status that someone else overwrites causes no reconcile
 
     async def _reconcile(self, record: JobRecord, resource: Object) -> float | None:
@@ -224,14 +221,14 @@ class Reconciler:
             record.start = await start_record(self._settings, self._api, record, resource, written)
             job = record.job(resource, job_of)
         except InvalidSpec as error:
-            await self._refuse(record, generation, error)
+            await self._refuse(record, generation, str(error))
             return _Blocked(requeue_after=None)  # until it is edited
         conflicts = await permission_conflicts(self._settings, self._api, self._cache, record, job)
         if generation != record.generation:
             chosen = [describe_conflict(job, conflict) for conflict in conflicts if conflict.is_chosen]
             self._note_edit(record, job, generation, chosen)
-        if problems := [describe_conflict(job, one).message for one in conflicts if not one.is_chosen]:
-            await self._refuse(record, generation, InvalidSpec(problems))
+        if problems := [describe_conflict(job, found).message for found in conflicts if not found.is_chosen]:
+            await self._refuse(record, generation, "; ".join(problems))
             return _Blocked(VOLUME_RECHECK_SECONDS)
         if earlier_uid := planner_state.earlier_uid(record.memory, record.uid):
             self._adopt_restored(record, job, earlier_uid)
@@ -240,8 +237,10 @@ class Reconciler:
         if incomplete := await self._uploads.reconcile(record, self._context(record, job)):
             await self._writer.refuse(record, generation, incomplete.reason, incomplete.message)
             return _Blocked(incomplete.requeue_after)
-        grant = await self._admission(record, resource, job)
-        job = fit_to_quota(job, grant.turn.capacity, record.memory.desired)
+        grant = Grant()  # without Kueue, every job is admitted
+        if self._kueue is not None:
+            grant = await self._kueue.admit(record, resource, self._context(record, job))
+        job = fit_to_quota(job, grant.admission.capacity, record.memory.desired)
         job = resolve_shards(job, record)  # only now, so that there is a shard for each admitted worker
         record.memory = self._suspicions.without_void(record.key, record.uid, record.memory)
         return await self._observer.observe(record, job, grant)
@@ -249,7 +248,7 @@ class Reconciler:
     def _plan(self, record: JobRecord, observation: Observation) -> _Decision:
         """Decide the job's next status and actions, and where new pods may run. This sends no request."""
         job = observation.job
-        planned = plan(job, observation.observed, record.memory, self._clock())
+        planned = plan(job, observation.observed, record.memory, time.time())
         planned = observation.grant.limit(planned)
         record.start = without_given_up_default(record.start, planned.status)
         # This comes first, so that a replacement avoids a node that this very plan suspects.
@@ -265,7 +264,7 @@ class Reconciler:
         await self._write_status(record, observed, decision)
         self._track_progress(record, planned.status, observed)
         self._metrics.each_job.planned(
-            record.key, record.uid, decision.context.job, planned, self._clock(), observed
+            record.key, record.uid, decision.context.job, planned, time.time(), observed
         )
         self._report_refusals(record, observed.aggregator)
 
@@ -276,7 +275,7 @@ class Reconciler:
         planned = decision.plan
         context = decision.context
         placeholders_after = await self._placeholders.sync(
-            record, context, self._records.values(), self._clock(), may_create=observation.grant.placeable
+            record, context, self._records.values(), time.time(), may_create=observation.grant.placeable
         )
         claim_after = await self._claims.update(record, context)
         try:
@@ -290,7 +289,7 @@ class Reconciler:
             retry_after,
             placeholders_after,
             claim_after,
-            observation.grant.again,
+            observation.grant.requeue_after,
             0.0 if must_update_workload else None,
             pod_observer.EVENT_READ_SECONDS if observation.needs_pod_events else None,
             self._resync_seconds(planned.status, observation.observed),
@@ -298,10 +297,9 @@ class Reconciler:
 
     # The parts of step 1, observe.
 
-    async def _refuse(self, record: JobRecord, generation: int, error: InvalidSpec) -> None:
+    async def _refuse(self, record: JobRecord, generation: int, message: str) -> None:
         """Report an invalid spec in the job's status, in an event and in its metrics."""
         self._namespaces.update(record.key, None)
-        message = "; ".join(error.problems)
         self.progress.drop(record.key)  # its next write would mark the job as accepted again
         if await self._writer.refuse(record, generation, reasons.INVALID_SPEC, message):
             self._events.emit(record.key, record.uid, "Warning", reasons.INVALID_SPEC, message)
@@ -316,10 +314,9 @@ class Reconciler:
         if record.base.get("observedGeneration") != generation:  # not again at every start of the operator
             for warning in (*template_warnings(job), *about_claims):
                 self._events.emit(record.key, record.uid, "Warning", warning.reason, warning.message)
-        if job.spec.stragglers.annotate_nodes and not self._settings.notes_nodes:
-            self._events.emit(
-                record.key, record.uid, "Warning", suspected_nodes.REASON, suspected_nodes.NOT_ALLOWED
-            )
+        if job.spec.stragglers.annotate_nodes and not self._settings.may_annotate_nodes:
+            message = suspected_nodes.NOT_ALLOWED
+            self._events.emit(record.key, record.uid, "Warning", reasons.NODES_NOT_ANNOTATED, message)
 
     def _adopt_restored(self, record: JobRecord, job: BackupSyncJob, earlier_uid: str) -> None:
         """Let a job that was restored from a backup resume from the checkpoints of `earlier_uid`."""
@@ -335,12 +332,6 @@ class Reconciler:
         pods = self._cache.owned(PODS, record.key, record.uid)
         record.memory = planner_state.restored_state(record.memory, record.uid, origin, pods)
         self._events.emit(record.key, record.uid, "Normal", reasons.RESTORED, message)
-
-    async def _admission(self, record: JobRecord, resource: Object, job: BackupSyncJob) -> Grant:
-        """Return the job's admission by Kueue; without Kueue, every job is admitted."""
-        if self._kueue is None:
-            return Grant()
-        return await self._kueue.admit(record, resource, self._context(record, job))
 
     def _context(self, record: JobRecord, job: BackupSyncJob) -> JobContext:
         """Return the inputs for rendering a job's Kubernetes objects from its state before this reconcile."""
@@ -422,7 +413,7 @@ class Reconciler:
     def _report_refusals(self, record: JobRecord, reported: AggregatorStatus | None) -> None:
         """Emit events about the connections that the job's aggregator has rejected, as for a wrong key."""
         refusals = reported.refusals if reported is not None else ()
-        messages, record.refusals = event_recorder.refusal_events(refusals, record.refusals, self._clock())
+        messages, record.refusals = event_recorder.refusal_events(refusals, record.refusals, time.time())
         for message in messages:
             self._events.emit(record.key, record.uid, "Warning", reasons.PEER_REFUSED, message)
 
@@ -483,13 +474,13 @@ class Reconciler:
         if record is None:
             return False
         try:
-            changed = await self._writer.write_progress(record, self._pollers.latest(key))
+            changed = await self._writer.write_progress(record, self._pollers.state(key).latest)
         except StatusConflict as error:
             await self._reload(key, error)
             self._enqueue(key)  # a change of only the status does not enqueue the job
             return False
         if changed:
-            self._metrics.each_job.progressed(key, record.written, self._clock())
+            self._metrics.each_job.progressed(key, record.written, time.time())
         return changed
 
 

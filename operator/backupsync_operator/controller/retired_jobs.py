@@ -51,6 +51,6 @@ async def mark_unsupported(api: Api, cache: InformerCache, key: Key, resource: O
 
 def without_unused_fields(spec: Any) -> Any:
     """Return a stored spec without `spec.chief`, which f588b6e8 ignored in a job that has no chief."""
-    return (
-        {name: value for name, value in spec.items() if name != "chief"} if isinstance(spec, dict) else spec
-    )
+    if not isinstance(spec, dict):
+        return spec
+    return {name: value for name, value in spec.items() if name != "chief"}

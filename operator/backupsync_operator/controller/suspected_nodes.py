@@ -13,11 +13,11 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from msgspec import structs
 
-from backupsync import reasons
 from backupsync.planner.kube import names
 from backupsync.planner.kube.job_status import time_of
 from backupsync.planner.kube.suspicions import (
@@ -44,7 +44,6 @@ from backupsync_operator.k8s.nodes import Nodes, has_karpenter
 ANNOTATION: Final = f"{names.GROUP}/suspected"
 ANNOTATE_SECONDS: Final = 15.0
 MAX_LISTED_JOBS: Final = 3
-REASON: Final = reasons.NODES_NOT_ANNOTATED
 NOT_ALLOWED: Final = (
     "spec.stragglers.annotateNodes: this operator may not annotate nodes; install it cluster-wide with the "
     "chart value stragglers.annotateNodes enabled"
@@ -74,10 +73,7 @@ class SuspicionStore:
     def update(self, key: Key, uid: str, memory: JobStatus, *, annotates_nodes: bool) -> None:
         """Replace a job's stored suspicions with those in its `memory`."""
         uid = memory.origin or uid
-        reported = (
-            self._stored(node_suspicion, key, uid, annotates_nodes)
-            for node_suspicion in memory.stragglers.nodes
-        )
+        reported = (self._stored(found, key, uid, annotates_nodes) for found in memory.stragglers.nodes)
         others = (suspicion for suspicion in self._suspicions if suspicion.uid != uid)
         updated = _bounded(self._in_force((*others, *filter(is_readable, reported))))
         if updated != self._suspicions:
@@ -87,25 +83,21 @@ class SuspicionStore:
     def without_void(self, key: Key, uid: str, memory: JobStatus) -> JobStatus:
         """Return `memory` without the suspicions that have expired or were cleared."""
         history = memory.stragglers
-        kept = tuple(
-            node_suspicion
-            for node_suspicion in history.nodes
-            if self._in_force([self._stored(node_suspicion, key, uid)])
-        )
+        kept = tuple(found for found in history.nodes if self._in_force([self._stored(found, key, uid)]))
         if kept == history.nodes:
             return memory
         return structs.replace(memory, stragglers=structs.replace(history, nodes=kept))
 
     def _stored(
-        self, node_suspicion: NodeSuspicion, key: Key, uid: str, annotates_node: bool = False
+        self, found: NodeSuspicion, key: Key, uid: str, annotates_node: bool = False
     ) -> StoredSuspicion:
         return StoredSuspicion(
-            node=node_suspicion.node,
+            node=found.node,
             job=str(key),
             uid=uid,
-            found_at=node_suspicion.at,
-            expires_at=node_suspicion.at + self._suspicion_seconds,
-            evidence=node_suspicion.evidence[:MAX_EVIDENCE_CHARACTERS],
+            found_at=found.at,
+            expires_at=found.at + self._suspicion_seconds,
+            evidence=found.evidence[:MAX_EVIDENCE_CHARACTERS],
             annotates_node=annotates_node,
         )
 
@@ -180,28 +172,21 @@ def _annotation_value(suspicions: Sequence[StoredSuspicion]) -> str:
     return f"{ends}; slow in {', '.join(jobs[:MAX_LISTED_JOBS])}{more}"
 
 
+@dataclass(frozen=True)
 class NodeAnnotator:
     """Annotates the nodes that jobs suspect of being slow, and removes the annotations that have expired."""
 
-    def __init__(
-        self,
-        api: Api,
-        store: InformerCache,
-        suspicions: Callable[[], Iterable[StoredSuspicion]],
-        listed: Callable[[], bool],
-    ) -> None:
-        """Annotate the nodes of `suspicions`, once `listed` says that the informer cache has synced."""
-        self._api = api
-        self._store = store
-        self._suspicions = suspicions
-        self._listed = listed
+    api: Api
+    store: InformerCache
+    suspicions: Callable[[], Iterable[StoredSuspicion]]
+    is_synced: Callable[[], bool]
 
     async def run(self) -> None:
         """Update the annotations periodically until cancelled."""
         while True:
             await asyncio.sleep(ANNOTATE_SECONDS)
             try:
-                if self._listed():
+                if self.is_synced():
                     await self.sync()
             except ApiError as error:
                 _log.warning("could not annotate nodes: %s", error)
@@ -210,19 +195,17 @@ class NodeAnnotator:
 
     async def sync(self) -> None:
         """Patch the nodes whose annotation is out of date. Raises ApiError."""
-        annotations = desired_annotations(self._suspicions())
-        for name, node in list(self._store.nodes.items()):
+        annotations = desired_annotations(self.suspicions())
+        for name, node in list(self.store.nodes.items()):
             annotation = annotations.get(name)
             if (node["metadata"].get("annotations") or {}).get(ANNOTATION) != annotation:
-                _log.info(
-                    "node %s: updating the annotation %s: %s", name, ANNOTATION, annotation or "removed"
-                )
                 await self._write(name, annotation)
 
     async def _write(self, name: str, annotation: str | None) -> None:
+        _log.info("node %s: updating the annotation %s: %s", name, ANNOTATION, annotation or "removed")
         body: Object = {"metadata": {"annotations": {ANNOTATION: annotation}}}
         try:
-            self._store.put_patched(NODES, await self._api.patch(NODES, None, name, body))
+            self.store.put_patched(NODES, await self.api.patch(NODES, None, name, body))
         except NotFound:
             _log.info("node %s no longer exists", name)
         except Invalid as error:  # a policy may cover only this node, so continue with the others

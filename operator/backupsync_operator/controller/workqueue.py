@@ -111,11 +111,6 @@ class WorkQueue:
         return len(self._ready)
 
     @property
-    def processing(self) -> int:
-        """The number of jobs that are being reconciled."""
-        return len(self._processing)
-
-    @property
     def oldest_seconds(self) -> float:
         """The longest time that any key has been waiting or in processing."""
         started = [*self._ready.values(), *self._processing.values()]
@@ -193,8 +188,7 @@ class ReconcileWorkers:
                 self._busy.discard(key)
 
     async def _process(self, key: Key) -> None:
-        loop = asyncio.get_running_loop()
-        started = loop.time()
+        started = loop_time()
         outcome = "bug"
         try:
             async with asyncio.timeout(RECONCILE_SECONDS):
@@ -210,4 +204,4 @@ class ReconcileWorkers:
             outcome = "ok"
             self._queue.done(key, requeue_after)
         finally:
-            self._metrics.reconciles.labels(outcome).observe(loop.time() - started)
+            self._metrics.reconciles.labels(outcome).observe(loop_time() - started)

@@ -103,24 +103,17 @@ class Api:
         except NotFound:
             return {}
 
-    async def create(self, kind: Kind, namespace: str | None, body: Object) -> Object:
-        """Create an object, and return it as stored. Raises AlreadyExists, Invalid or another ApiError."""
-        return await self._post(kind, namespace, body)
-
-    async def dry_run_create(self, kind: Kind, namespace: str | None, body: Object) -> None:
-        """Create an object as a dry run with strict field validation. Raises like `create`."""
-        query = {"dryRun": "All", "fieldValidation": "Strict"}
-        await self._post(kind, namespace, body, query)
-
-    async def _post(
-        self, kind: Kind, namespace: str | None, body: Object, query: dict[str, str] | None = None
+    async def create(
+        self, kind: Kind, namespace: str | None, body: Object, *, dry_run: bool = False
     ) -> Object:
-        """Create an object, without `blockOwnerDeletion` if the operator's Role may not set that."""
+        """Create an object, and return it as stored. Raises AlreadyExists, Invalid or another ApiError."""
+        query = {"dryRun": "All", "fieldValidation": "Strict"} if dry_run else None
         try:
             return await self._request("POST", kind, kind.path(namespace), body, query=query)
         except Invalid as error:
             if _MAY_NOT_BLOCK not in str(error):
                 raise
+        # The operator's Role may not set `blockOwnerDeletion`.
         owners = [owner | {"blockOwnerDeletion": False} for owner in body["metadata"]["ownerReferences"]]
         body = body | {"metadata": body["metadata"] | {"ownerReferences": owners}}
         return await self._request("POST", kind, kind.path(namespace), body, query=query)
@@ -136,13 +129,7 @@ class Api:
         return await self._request("PATCH", kind, kind.path(namespace, name, subresource), body, _MERGE)
 
     async def delete(
-        self,
-        kind: Kind,
-        namespace: str | None,
-        name: str,
-        *,
-        uid: str,
-        grace_seconds: float | None = None,
+        self, kind: Kind, namespace: str | None, name: str, *, uid: str, grace_seconds: float | None = None
     ) -> Object:
         """Delete an object, and return its last state or a `Status`. Raises Conflict if its uid differs."""
         body: Object = {
@@ -220,9 +207,8 @@ class Api:
             text = await response.read()  # type: ignore[no-untyped-call]
         except (aiohttp.ClientError, ConfigException, TimeoutError, OSError) as error:
             cause = str(error) or type(error).__name__
-            raise Transient(
-                0, "NoAnswer", f"{method} {path}: the API server did not respond: {cause}"
-            ) from error
+            message = f"{method} {path}: the API server did not respond: {cause}"
+            raise Transient(0, "NoAnswer", message) from error
         finally:
             self._count(method, kind.plural, code)
         return _parse_response(response.status, text, f"{method} {path}")

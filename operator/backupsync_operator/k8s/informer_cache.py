@@ -3,12 +3,13 @@
 A change to other fields, including the operator's own status writes, does not trigger a reconcile.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final
 
 from backupsync.planner.kube import names
 from backupsync.spec.aggregation import MAX_WORKERS
 from backupsync.spec.job import KIND
+from backupsync.spec.pods import value_at
 from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, PODS, WORKLOADS, Key, Kind
 
 Object = dict[str, Any]
@@ -163,7 +164,7 @@ class InformerCache:
         self.deleted_nodes.discard(name)
         if old is not None and _without_version(old) == _without_version(trimmed):
             return ()
-        return tuple(self._on_node(name))
+        return self._jobs_on_node(name)
 
     def _remove_node(self, meta: Object) -> tuple[Key, ...]:
         name = meta["name"]
@@ -173,15 +174,14 @@ class InformerCache:
         del self.nodes[name]
         used_nodes = {pod["spec"].get("nodeName") for pod in self.objects(PODS)}
         self.deleted_nodes = {*self.deleted_nodes, name}.intersection(used_nodes)
-        return tuple(self._on_node(name))
+        return self._jobs_on_node(name)
 
-    def _on_node(self, name: str) -> Iterable[Key]:
-        pods_by_job = self._objects[PODS].items()
-        return [
+    def _jobs_on_node(self, name: str) -> tuple[Key, ...]:
+        return tuple(
             key
-            for key, pods in pods_by_job
+            for key, pods in self._objects[PODS].items()
             if any(pod["spec"].get("nodeName") == name for pod in pods.values())
-        ]
+        )
 
 
 def owned_by(cached: Object, uid: str) -> bool:
@@ -207,7 +207,7 @@ def strip_unused_fields(kind: Kind, resource: Object) -> Object:
     """Return only the fields of an object that the operator uses."""
     meta = {field: resource["metadata"][field] for field in _METADATA if field in resource["metadata"]}
     if _LAST_APPLIED in (meta.get("annotations") or {}):
-        meta["annotations"] = {k: v for k, v in meta["annotations"].items() if k != _LAST_APPLIED}
+        meta["annotations"] = _without(meta["annotations"], _LAST_APPLIED)
     meta["resourceVersion"] = resource["metadata"].get("resourceVersion", "")
     spec = resource.get("spec") or {}
     status = resource.get("status") or {}
@@ -226,9 +226,8 @@ def strip_unused_fields(kind: Kind, resource: Object) -> Object:
         ]
     elif kind is NODES:
         spec = {"taints": spec.get("taints") or []}
-        status = {
-            "conditions": [_condition(c) for c in status.get("conditions") or [] if c["type"] == "Ready"]
-        }
+        ready = (c for c in status.get("conditions") or [] if c["type"] == "Ready")
+        status = {"conditions": [_without(c, "lastHeartbeatTime") for c in ready]}  # that always changes
     return {
         "apiVersion": resource.get("apiVersion"),
         "kind": resource.get("kind"),
@@ -256,9 +255,8 @@ def _claim_volumes(pod: Object) -> list[Object]:
     return [volume for volume in volumes if volume.get("persistentVolumeClaim") or volume.get("ephemeral")]
 
 
-def _condition(condition: Object) -> Object:
-    """Return a node condition without its heartbeat time, which changes every few minutes."""
-    return {field: value for field, value in condition.items() if field != "lastHeartbeatTime"}
+def _without(fields: Object, name: str) -> Object:
+    return {field: value for field, value in fields.items() if field != name}
 
 
 def _relevant_fields(kind: Kind, cached: Object) -> Object:
@@ -269,15 +267,12 @@ def _relevant_fields(kind: Kind, cached: Object) -> Object:
 
 def _foreign_uid(job: Object) -> str:
     """Return the uid in a job's status if it is another job's, as after a restore; otherwise empty."""
-    value: Any = job["status"]
-    for field in ("memory", "progress", "uid"):
-        value = value.get(field) if isinstance(value, dict) else None
+    value = value_at(job, "status", "memory", "progress", "uid")
     return str(value) if value not in (None, job["metadata"].get("uid")) else ""
 
 
 def _without_version(cached: Object) -> Object:
-    meta = {field: value for field, value in cached["metadata"].items() if field != "resourceVersion"}
-    return {**cached, "metadata": meta}
+    return {**cached, "metadata": _without(cached["metadata"], "resourceVersion")}
 
 
 def _version(cached: Object) -> int:

@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from backupsync.errors import BackupSyncError
+from backupsync_operator.clock import loop_time
 from backupsync_operator.k8s.api import (
     AlreadyExists,
     Api,
@@ -54,13 +55,7 @@ class LeaderElector:
     """
 
     def __init__(
-        self,
-        api: Api,
-        namespace: str,
-        name: str,
-        identity: str,
-        seconds: float,
-        pause: float | None = None,
+        self, api: Api, namespace: str, name: str, identity: str, seconds: float, pause: float | None = None
     ) -> None:
         self._api = api
         self._namespace = namespace
@@ -84,11 +79,6 @@ class LeaderElector:
         return 0 if self._held is None else int(self._held["spec"]["leaseTransitions"])
 
     @property
-    def held(self) -> bool:
-        """Whether this process believes that it is the leader."""
-        return self._held is not None
-
-    @property
     def annotations(self) -> Mapping[str, str]:
         """The annotations of the Lease as of its last renewal; none unless this process is the leader."""
         return {} if self._held is None else self._held["metadata"].get("annotations") or {}
@@ -101,32 +91,25 @@ class LeaderElector:
         """Wait until this process is the leader and return its term, which exceeds all earlier ones."""
         while not await self._try_acquire():  # noqa: ASYNC110 -- no local event signals a free Lease
             await asyncio.sleep(self._retry_seconds)
-        _log.info(
-            "lease %s/%s: %s is now the leader (election term %s)",
-            self._namespace,
-            self._name,
-            self._identity,
-            self.term,
-        )
+        lease = f"{self._namespace}/{self._name}"
+        _log.info("lease %s: %s is now the leader (election term %s)", lease, self._identity, self.term)
         return self.term
 
     async def hold(self) -> None:
         """Keep renewing the Lease until cancelled. Raises LeaseLost if that fails for too long."""
-        loop = asyncio.get_running_loop()
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._retry_seconds):
                     await self._renewal_requested.wait()
             self._renewal_requested.clear()
-            seconds_left = self.renewed_at + self._lease_seconds * DEADLINE_FRACTION - loop.time()
+            seconds_left = self.renewed_at + self._lease_seconds * DEADLINE_FRACTION - loop_time()
             try:
                 async with asyncio.timeout(max(0.0, seconds_left)):
                     await self._renew()
             except TimeoutError:
                 self._held = None
-                raise LeaseLost(
-                    f"lease {self._name}: not renewed in time, so another operator may be the leader"
-                ) from None
+                message = f"lease {self._name}: not renewed in time, so another operator may be the leader"
+                raise LeaseLost(message) from None
 
     async def release(self) -> None:
         """Release the Lease, if the API server is reachable, so that a standby takes over immediately."""
@@ -171,14 +154,14 @@ class LeaderElector:
         holder = spec.get("holderIdentity")
         if not holder or holder == self._identity:  # free, or held by this pod before a restart
             return True
-        now = asyncio.get_running_loop().time()
+        now = loop_time()
         record = (holder, spec.get("leaseTransitions"), spec.get("renewTime"))
         if record != self._seen[0]:
             self._seen = (record, now)
         return now > self._seen[1] + float(spec.get("leaseDurationSeconds") or self._lease_seconds)
 
     async def _take(self, lease: Object | None, transitions: int) -> bool:
-        sent_at = asyncio.get_running_loop().time()
+        sent_at = loop_time()
         spec = {
             "holderIdentity": self._identity,
             "leaseDurationSeconds": max(1, round(self._lease_seconds)),
@@ -202,10 +185,9 @@ class LeaderElector:
 
     async def _renew(self) -> None:
         """Retry until the Lease is renewed. Raises LeaseLost if another operator has taken over."""
-        loop = asyncio.get_running_loop()
         refusal: Invalid | None = None
         while True:
-            sent_at = loop.time()
+            sent_at = loop_time()
             body = self._updated({"renewTime": _now()}, annotate=refusal is None)
             try:
                 self._held = await self._with_timeout(self._api.replace(LEASES, self._namespace, body))

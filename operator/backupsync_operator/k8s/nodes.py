@@ -64,19 +64,12 @@ def node_state(
     overdue = _overdue(pod, now)
     if status.get("reason") == "NodeLost" or status.get("phase") == "Unknown":
         return NodeState(name, ready=False, lost=True)
-    node = None if nodes is None else nodes.get(name)  # a node that is not cached yet is not lost
-    since = None if node is None else unreachable_since(node)
-    if since is None:
-        return NodeState(name, ready=not overdue, lost=overdue)
-    return NodeState(name, ready=False, lost=overdue or now >= since + grace_seconds)
-
-
-def unreachable_since(node: Mapping[str, Any]) -> float | None:
-    """Return the Unix time since which `node` is unreachable, or None if it is reachable."""
+    node = (nodes or {}).get(name, {})  # a node that is not cached yet is not lost
     ready = condition(node.get("status") or {}, "Ready")
     if ready.get("status") != "Unknown":
-        return None
-    return seconds_of(ready.get("lastTransitionTime")) or 0.0
+        return NodeState(name, ready=not overdue, lost=overdue)
+    since = seconds_of(ready.get("lastTransitionTime")) or 0.0
+    return NodeState(name, ready=False, lost=overdue or now >= since + grace_seconds)
 
 
 def seconds_of(time: str | None) -> float | None:
@@ -92,13 +85,11 @@ def _overdue(pod: Mapping[str, Any], now: float) -> bool:
 
 def is_single_node(nodes: Nodes) -> bool:
     """Whether the cluster has exactly one node that is not reserved for the control plane."""
-    for_jobs = (node for node in nodes.values() if not _is_control_plane(node))
+    for_jobs = (
+        node for node in nodes.values() if not any(t.get("key") == CONTROL_PLANE for t in _taints(node))
+    )
     first_two = list(islice(for_jobs, 2))
     return len(first_two) == 1
-
-
-def _is_control_plane(node: Mapping[str, Any]) -> bool:
-    return any(taint.get("key") == CONTROL_PLANE for taint in _taints(node))
 
 
 def has_karpenter(nodes: Nodes) -> bool:

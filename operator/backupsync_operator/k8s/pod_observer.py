@@ -32,7 +32,6 @@ EVENT_READ_SECONDS: Final = 10.0
 """How long a pod may be pending before its events are read, and the interval between reads."""
 MAX_PODS_PER_READ: Final = 4
 """Limits the requests for a large job, and is enough for one pod of each role."""
-PULLING: Final = reasons.PULLING
 _NOT_BLOCKING: Final = (
     "FailedScheduling",  # the pod has been scheduled since
     "DNSConfigForming",
@@ -145,13 +144,15 @@ def _exited(base: Replica, ended: Part, status: Part) -> Replica:
         if kind is ExitKind.ASKED:
             kind = ExitKind.RETRYABLE
         text = "; ".join(filter(None, (_evicted(status), text)))
+    if not text and reason not in ("", "Error", "Completed", "OOMKilled"):
+        text = f"exit code {code} ({reason})"
     return structs.replace(
         base,
         phase="Exited",
         exit=kind,
         exit_code=code,
         reason=reason,
-        message=text or _exit_message(code, reason),
+        message=text,
         disruption=disruption,
         ready=None,
         final=final,
@@ -235,22 +236,16 @@ def _why_pending(base: Replica, status: Part) -> pod_status.WaitingReason:
     if (waiting := pod_status.waiting_reason(status, base.id.role)) is not None:
         return waiting
     if not base.node:
-        return pod_status.WaitingReason("", "is waiting to be scheduled")
-    if pod_status.condition(status, "PodReadyToStartContainers").get("status") == "False":
-        return pod_status.WaitingReason(
-            "", f"is waiting for its volumes, network or images on node {base.node}"
-        )
-    return pod_status.WaitingReason(
-        "", f"is waiting for the kubelet of node {base.node} to start its containers"
-    )
+        awaited = "to be scheduled"
+    elif pod_status.condition(status, "PodReadyToStartContainers").get("status") == "False":
+        awaited = f"for its volumes, network or images on node {base.node}"
+    else:
+        awaited = f"for the kubelet of node {base.node} to start its containers"
+    return pod_status.WaitingReason("", f"is waiting {awaited}")
 
 
 def _normalize_reason(waiting: pod_status.WaitingReason) -> pod_status.WaitingReason:
     return waiting._replace(reason=_ALIASES.get(waiting.reason, waiting.reason))
-
-
-def _exit_message(code: int, reason: str) -> str:
-    return "" if reason in ("", "Error", "Completed", "OOMKilled") else f"exit code {code} ({reason})"
 
 
 class PodEvents:
@@ -310,7 +305,7 @@ def cause(events: Iterable[Object]) -> tuple[str, str]:
     """Return the reason and message of a pod's newest event if it is a warning or a pull; else empty."""
     # Any later event, such as Pulled, shows that the kubelet got past an earlier warning.
     newest = max((e for e in events if e.get("reason") not in _NOT_BLOCKING), key=event_order, default={})
-    if newest.get("type") != "Warning" and newest.get("reason") != PULLING:
+    if newest.get("type") != "Warning" and newest.get("reason") != reasons.PULLING:
         return "", ""
     reason = str(newest.get("reason") or "")
     message = str(newest.get("message") or "").strip()

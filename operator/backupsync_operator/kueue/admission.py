@@ -113,11 +113,8 @@ def _update_while_admitted(workload: Mapping[str, Any], state: JobQueueState) ->
         return "ready" if state.ready else "unready"
     # While quota is reserved, Kueue accepts only a change from one WorkloadPriorityClass to another.
     priority_class = workload["spec"].get("priorityClassRef") or {}
-    changed = priority_class.get("kind") == "WorkloadPriorityClass" and state.priority not in (
-        "",
-        priority_class["name"],
-    )
-    return "priority" if changed else ""
+    may_change = priority_class.get("kind") == "WorkloadPriorityClass"
+    return "priority" if may_change and state.priority not in ("", priority_class["name"]) else ""
 
 
 def fit_to_quota(job: BackupSyncJob, room: int | None, told: Desired | None) -> BackupSyncJob:
@@ -199,11 +196,8 @@ def release_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:
         ("Requeued", "True" if reason in _REQUEUE_IMMEDIATELY else "False", reason, text),
         ("PodsReady", "False", "WaitForStart", "Not all pods are ready or succeeded"),
     ]
-    return {
-        "admission": None,
-        "reclaimablePods": None,
-        "conditions": _with_conditions(workload, changes, now),
-    }
+    conditions = _with_conditions(workload, changes, now)
+    return {"admission": None, "reclaimablePods": None, "conditions": conditions}
 
 
 def ready_patch(workload: Mapping[str, Any], now: float) -> dict[str, Any]:

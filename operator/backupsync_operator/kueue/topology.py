@@ -22,7 +22,7 @@ class TopologyCheck:
     """Checks a job when it enters its queue, and when Kueue assigns flavors. It never fails a job."""
 
     def __init__(
-        self, api: Api, read_flavor: Callable[[str], Awaitable[Object]], events: EventRecorder | None
+        self, api: Api, read_flavor: Callable[[str], Awaitable[Object]], events: EventRecorder
     ) -> None:
         self._api = api
         self._read_flavor = read_flavor
@@ -34,7 +34,7 @@ class TopologyCheck:
 
     async def warn(self, record: JobRecord, queue: str, workload: Object | None) -> None:
         """Emit one warning for a job if a ResourceFlavor of its `queue` names a topology."""
-        if self._events is None or workload is None or record.memory.phase in ("Succeeded", "Failed"):
+        if workload is None or record.memory.phase in ("Succeeded", "Failed"):
             return
         assigned = flavors_of(workload)
         if self._warned.get(record) == queue or self._checked.get(record) == (queue, assigned):

@@ -55,11 +55,9 @@ def queue_of(resource: Mapping[str, Any]) -> str:
 def default_priority(classes: Iterable[Mapping[str, Any]]) -> Priority | None:
     """Return the PriorityClass with `globalDefault`, if any. Of several, Kubernetes uses the lowest."""
     defaults = (
-        Priority(
-            POD_PRIORITIES.group, priority_class["metadata"]["name"], int(priority_class.get("value", 0))
-        )
-        for priority_class in classes
-        if priority_class.get("globalDefault")
+        Priority(POD_PRIORITIES.group, default["metadata"]["name"], int(default.get("value", 0)))
+        for default in classes
+        if default.get("globalDefault")
     )
     return min(defaults, key=lambda priority: priority.value, default=None)
 
@@ -133,9 +131,8 @@ def placements(workload: Mapping[str, Any], flavors: Mapping[str, Mapping[str, A
         for name in dict.fromkeys((assignment.get("flavors") or {}).values()):
             spec = flavors[name].get("spec") or {}
             tolerations = tuple(spec.get("tolerations") or ())
-            placement = placement.join(
-                Placement(node_selector=spec.get("nodeLabels") or {}, tolerations=tolerations)
-            )
+            of_flavor = Placement(node_selector=spec.get("nodeLabels") or {}, tolerations=tolerations)
+            placement = placement.join(of_flavor)
         by_role[assignment["name"]] = placement
     for check in workload["status"].get("admissionChecks") or ():
         for update in check.get("podSetUpdates") or ():

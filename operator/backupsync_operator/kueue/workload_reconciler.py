@@ -19,6 +19,7 @@ from backupsync.planner.kube.names import QUEUE_LABEL
 from backupsync.planner.lifecycle.types.actions import Plan, Start
 from backupsync.planner.lifecycle.types.observed import Rejection
 from backupsync.planner.lifecycle.types.status import JobStatus
+from backupsync.spec.pods import value_at
 from backupsync_operator.k8s import pod_observer
 from backupsync_operator.k8s.api import (
     AlreadyExists,
@@ -76,11 +77,9 @@ _log = logging.getLogger(__name__)
 class Grant(NamedTuple):
     """What Kueue allows a job to do, where its pods must run, and when to reconcile it again."""
 
-    turn: Admission = Admission()
-    """What Kueue allows the job to do."""
+    admission: Admission = Admission()
     placements: Mapping[str, Placement] = {}
-    again: float | None = None
-    """The seconds after which the Workload needs another reconcile, if any."""
+    requeue_after: float | None = None
     rejections: tuple[Rejection, ...] = ()
     """Why Kueue keeps the job from getting all of its pods."""
     placeable: bool = True
@@ -120,16 +119,9 @@ class WorkloadReconciler:
     within the returned `Grant`. A failure of Kueue must never stop a job that is running.
     """
 
-    def __init__(
-        self,
-        api: Api,
-        store: InformerCache,
-        clock: Callable[[], float] = time.time,
-        events: EventRecorder | None = None,
-    ) -> None:
+    def __init__(self, api: Api, store: InformerCache, events: EventRecorder) -> None:
         self._api = api
         self._store = store
-        self._clock = clock
         self._events = events
         self._topology = TopologyCheck(api, self._flavor, events)
         self._read_objects: dict[tuple[Kind, str], tuple[float, Object]] = {}
@@ -149,9 +141,9 @@ class WorkloadReconciler:
         except (Invalid, KindNotServed) as error:
             _log.warning("job %s: queue %s: cannot read the Kueue Workload: %s", record.key, label, error)
             if not state.alive:
-                return Grant(Admission(f"queue {label}: {_error_message(error)}"), again=RETRY_SECONDS)
+                return Grant(Admission(_describe_error(label, error)), requeue_after=RETRY_SECONDS)
             if isinstance(error, KindNotServed):
-                return Grant(again=RETRY_SECONDS)
+                return Grant(requeue_after=RETRY_SECONDS)
             return _without_new_pods(Admission(), error)
         queue = effective_queue(label, existing, state)
         if not queue:
@@ -160,22 +152,20 @@ class WorkloadReconciler:
             return Grant()
         state = state._replace(ready=self._pods_ready(record, context, existing))
         permission = decide(queue, existing, state)
-        again: float | None
+        requeue_after: float | None
         try:
             if existing is not None and queue != label and record.memory.active:
                 existing = await self._keep_in_queue(record, existing, queue)
             changed = await self._apply_update(record, resource, context, permission, existing)
-            again = 0.0 if changed else None
+            requeue_after = 0.0 if changed else None
         except Conflict:
-            again = _CONFLICT_RETRY_SECONDS
+            requeue_after = _CONFLICT_RETRY_SECONDS
         except ApiError as error:
             _log.warning("job %s: queue %s: cannot update the Kueue Workload: %s", record.key, queue, error)
-            again = RETRY_SECONDS
+            requeue_after = RETRY_SECONDS
             if permission.held:  # a failed write does not affect an admitted job
                 keeps_running = state.alive and not permission.evicted
-                permission = permission._replace(
-                    held="" if keeps_running else f"queue {queue}: {_error_message(error)}"
-                )
+                permission = permission._replace(held="" if keeps_running else _describe_error(queue, error))
         await self._topology.warn(record, queue, existing)
         try:
             pod_placements = await self._placements(permission, existing)
@@ -183,10 +173,8 @@ class WorkloadReconciler:
             _log.warning("job %s: queue %s: cannot read the ResourceFlavors: %s", record.key, queue, error)
             if state.running:
                 return _without_new_pods(permission, error)
-            return Grant(
-                permission._replace(held=f"queue {queue}: {_error_message(error)}"), again=RETRY_SECONDS
-            )
-        return Grant(permission, pod_placements, again, _beyond_quota(queue, permission, state))
+            return Grant(permission._replace(held=_describe_error(queue, error)), requeue_after=RETRY_SECONDS)
+        return Grant(permission, pod_placements, requeue_after, _beyond_quota(queue, permission, state))
 
     def _job_state(self, record: JobRecord, resource: Object, context: JobContext) -> JobQueueState:
         pods = self._store.owned(PODS, record.key, record.uid)
@@ -209,7 +197,7 @@ class WorkloadReconciler:
         ready = _ready(record.memory)
         if ready or existing is None:
             return ready
-        now = self._clock()
+        now = time.time()
         pods = self._store.owned(PODS, record.key, record.uid).values()
         grace_seconds = context.job.spec.run_policy.node_lost_grace_seconds
         replicas = pod_observer.replicas(pods, None, self._store.nodes, now, grace_seconds)
@@ -238,9 +226,7 @@ class WorkloadReconciler:
         meta = existing["metadata"]
         ours = (meta.get("labels") or {}).get(names.JOB_LABEL) == record.key.name
         if ours and not meta.get("ownerReferences") and not owned_by(existing, record.uid):
-            await self._delete(
-                existing
-            )  # restored from a backup or orphaned: nothing else would free its name
+            await self._delete(existing)  # it was restored or orphaned, and nothing else would free its name
         return self._store.owned(WORKLOADS, record.key, record.uid).get(meta["name"])
 
     async def _keep_in_queue(self, record: JobRecord, existing: Object, queue: str) -> Object:
@@ -248,12 +234,11 @@ class WorkloadReconciler:
         if KEPT_ANNOTATION in (existing["metadata"].get("annotations") or {}):
             return existing
         existing = await self._patch(existing, {"metadata": {"annotations": {KEPT_ANNOTATION: "true"}}})
-        if self._events is not None:
-            message = (
-                f"the label {QUEUE_LABEL} was changed or removed while the job was running, so the job "
-                f"stays in queue {queue}; suspend and resume the job to apply the change"
-            )
-            self._events.emit(record.key, record.uid, "Warning", reasons.QUEUE_UNCHANGED, message)
+        message = (
+            f"the label {QUEUE_LABEL} was changed or removed while the job was running, so the job stays in "
+            f"queue {queue}; suspend and resume the job to apply the change"
+        )
+        self._events.emit(record.key, record.uid, "Warning", reasons.QUEUE_UNCHANGED, message)
         return existing
 
     async def _apply_update(
@@ -265,7 +250,7 @@ class WorkloadReconciler:
         existing: Object | None,
     ) -> bool:
         """Make the change that `permission.update` names, and return whether anything changed."""
-        now = self._clock()
+        now = time.time()
         match permission.update, existing:
             case "request", _:
                 return await self._request(record, resource, context, existing)
@@ -289,9 +274,8 @@ class WorkloadReconciler:
             case "finish", dict():
                 ends = (c.message for c in record.memory.conditions if c.type == record.memory.phase)
                 message = next(ends, "") or "the job has ended"
-                await self._patch_status(
-                    existing, admission.finished_patch(existing, record.memory.phase, message, now)
-                )
+                status = admission.finished_patch(existing, record.memory.phase, message, now)
+                await self._patch_status(existing, status)
         return True
 
     async def _request(
@@ -311,19 +295,15 @@ class WorkloadReconciler:
                 self._store.put(WORKLOADS, await self._api.create(WORKLOADS, record.key.namespace, body))
             except AlreadyExists as error:  # an earlier job's, which awaits garbage collection
                 raise Conflict(error.code, error.reason, str(error)) from error
+            return True
+        annotations = body["metadata"]["annotations"]
+        if value_at(existing, "metadata", "annotations", DIGEST_ANNOTATION) == annotations[DIGEST_ANNOTATION]:
+            return False
+        if has_quota(existing):  # it waits for an admission check and is now immutable
+            await self._delete(existing)
         else:
-            before = existing["metadata"].get("annotations") or {}
-            if before.get(DIGEST_ANNOTATION) == body["metadata"]["annotations"][DIGEST_ANNOTATION]:
-                return False
-            if has_quota(existing):  # it waits for an admission check and is now immutable
-                await self._delete(existing)
-                return True
-            optional = {"priority": None, "priorityClassRef": None}
-            patch = {
-                "metadata": {"annotations": body["metadata"]["annotations"]},
-                "spec": optional | body["spec"],
-            }
-            await self._patch(existing, patch)
+            spec = {"priority": None, "priorityClassRef": None} | body["spec"]
+            await self._patch(existing, {"metadata": {"annotations": annotations}, "spec": spec})
         return True
 
     async def _priority_class(self, group: str, name: str) -> Priority:
@@ -332,7 +312,7 @@ class WorkloadReconciler:
 
     async def _default_priority(self) -> Priority | None:
         """Return the cluster's `globalDefault` PriorityClass, as Kueue's own integrations use it."""
-        now = self._clock()
+        now = time.time()
         read_at, priority = self._default
         if not read_at <= now < read_at + CACHE_SECONDS:
             try:
@@ -358,7 +338,7 @@ class WorkloadReconciler:
             return self._read_objects[FLAVORS, name][1]
 
     async def _read_cached(self, kind: Kind, name: str) -> Object:
-        now = self._clock()
+        now = time.time()
         read_at, resource = self._read_objects.get((kind, name), (0.0, {}))
         if not read_at <= now < read_at + CACHE_SECONDS:
             resource = await self._api.read(kind, None, name)
@@ -408,7 +388,7 @@ def _without_new_pods(permission: Admission, error: ApiError) -> Grant:
         f"{error}"
     )
     waiting = Rejection(reason=reasons.FLAVOR_UNKNOWN, message=message)
-    return Grant(permission, again=RETRY_SECONDS, rejections=(waiting,), placeable=False)
+    return Grant(permission, requeue_after=RETRY_SECONDS, rejections=(waiting,), placeable=False)
 
 
 def _beyond_quota(queue: str, permission: Admission, state: JobQueueState) -> tuple[Rejection, ...]:
@@ -422,5 +402,5 @@ def _beyond_quota(queue: str, permission: Admission, state: JobQueueState) -> tu
     return (Rejection(reason=reasons.BEYOND_QUOTA, message=message),)
 
 
-def _error_message(error: ApiError) -> str:
-    return NOT_INSTALLED if isinstance(error, KindNotServed) else str(error)
+def _describe_error(queue: str, error: ApiError) -> str:
+    return f"queue {queue}: {NOT_INSTALLED if isinstance(error, KindNotServed) else error}"

@@ -4,7 +4,7 @@ import base64
 import ssl
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import aiohttp
 
@@ -20,6 +20,10 @@ MAX_ERROR_BYTES: Final = 4096
 _JSON: Final = "application/json"
 _STREAMED_JSON: Final = "application/stream+json"
 """The content type of VictoriaMetrics's answer to a range selector, which is one JSON document too."""
+
+
+Outage = Literal["no", "possible", "certain"]
+"""Whether the queries of all other jobs would fail too. After a timeout or a refused token, they may not."""
 
 
 class Server(NamedTuple):
@@ -60,16 +64,10 @@ class Reply(NamedTuple):
 class QueryError(BackupSyncError):
     """A query to Prometheus has failed."""
 
-    def __init__(
-        self, reason: reasons.Reason, message: str, *, everyone: bool = True, perhaps: bool = False
-    ) -> None:
+    def __init__(self, reason: reasons.Reason, message: str, outage: Outage = "certain") -> None:
         super().__init__(message)
         self.reason = reason
-        """The CamelCase reason for the failure, which the job's condition MetricsAvailable shows."""
-        self.everyone = everyone
-        """Whether the queries of all other jobs would fail now too, as in an outage."""
-        self.perhaps = perhaps
-        """Whether `everyone` is uncertain, as after a timeout or while a token is being rotated."""
+        self.outage = outage
 
 
 class PrometheusClient:
@@ -98,16 +96,13 @@ class PrometheusClient:
                 return await self._reply(response)
         except TimeoutError as error:
             message = f"{self.server.url}: no complete response within {self.server.timeout_seconds:g} s"
-            raise QueryError(reasons.PROMETHEUS_TIMEOUT, message, perhaps=True) from error
+            raise QueryError(reasons.PROMETHEUS_TIMEOUT, message, outage="possible") from error
         except (aiohttp.ClientSSLError, ssl.SSLError) as error:
-            raise QueryError(
-                reasons.PROMETHEUS_UNTRUSTED, f"{self.server.url}: {quote(str(error))}"
-            ) from error
+            message = f"{self.server.url}: {quote(str(error))}"
+            raise QueryError(reasons.PROMETHEUS_UNTRUSTED, message) from error
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            message = quote(str(error)) or type(error).__name__
-            raise QueryError(
-                reasons.PROMETHEUS_UNREACHABLE, f"{self.server.url}: {message}", perhaps=True
-            ) from error
+            message = f"{self.server.url}: {quote(str(error)) or type(error).__name__}"
+            raise QueryError(reasons.PROMETHEUS_UNREACHABLE, message, outage="possible") from error
 
     async def _reply(self, response: aiohttp.ClientResponse) -> Reply:
         if response.status >= 300 and response.status not in (400, 422):
@@ -124,40 +119,30 @@ class PrometheusClient:
             received += chunk
             if len(received) > MAX_RESPONSE_BYTES:
                 message = f"{self.server.url}: the response exceeds {MAX_RESPONSE_BYTES} bytes"
-                raise QueryError(reasons.ANSWER_TOO_LARGE, message, everyone=False)
+                raise QueryError(reasons.ANSWER_TOO_LARGE, message, outage="no")
         return Reply(bytes(received), response.headers.get("Date", ""))
 
-    def _http_error(self, response: aiohttp.ClientResponse, message: str) -> QueryError:
+    def _http_error(self, response: aiohttp.ClientResponse, error: str) -> QueryError:
         url = self.server.url
         code = response.status
         if code < 400:
             location = quote(response.headers.get("Location", "nowhere"))
-            return QueryError(
-                reasons.PROMETHEUS_REDIRECTS,
-                f"{url} redirects with HTTP {code}; prometheus.url may have to be set to {location}",
-            )
+            message = f"{url} redirects with HTTP {code}; prometheus.url may have to be set to {location}"
+            return QueryError(reasons.PROMETHEUS_REDIRECTS, message)
         if code in (401, 403):
-            credentials = (
-                "the credentials of prometheus.auth" if self.server.credentials else "no credentials"
-            )
-            return QueryError(
-                reasons.PROMETHEUS_UNAUTHORIZED,
-                f"{url} returned HTTP {code} for a request with {credentials}",
-                perhaps=True,
-            )
-        if code in (404, 405):
-            message = (
-                f"{url} returned HTTP {code}; prometheus.url must be the base URL that precedes /api/v1/query"
-            )
-            return QueryError(reasons.NOT_PROMETHEUS, message, perhaps=True)
-        if code == 429:
-            return QueryError(
-                reasons.PROMETHEUS_OVERLOADED, f"{url} returned HTTP {code}: too many requests", perhaps=True
-            )
-        message = message or quote(response.reason or "")
-        return QueryError(
-            reasons.PROMETHEUS_FAILED, f"{url} returned HTTP {code} {message}".rstrip(), perhaps=True
-        )
+            reason = reasons.PROMETHEUS_UNAUTHORIZED
+            sent = "the credentials of prometheus.auth" if self.server.credentials else "no credentials"
+            detail = f" for a request with {sent}"
+        elif code in (404, 405):
+            reason = reasons.NOT_PROMETHEUS
+            detail = "; prometheus.url must be the base URL that precedes /api/v1/query"
+        elif code == 429:
+            reason = reasons.PROMETHEUS_OVERLOADED
+            detail = ": too many requests"
+        else:
+            reason = reasons.PROMETHEUS_FAILED
+            detail = f" {error or quote(response.reason or '')}".rstrip()
+        return QueryError(reason, f"{url} returned HTTP {code}{detail}", outage="possible")
 
     def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None or self._session.closed:
@@ -181,9 +166,9 @@ class PrometheusClient:
             return headers | {"Authorization": f"Basic {packed}"}
         message = (
             f"{self.server.credentials} contains neither a token nor a username and password; check the "
-            "Secret"
+            "Secret named in prometheus.auth.secret"
         )
-        raise QueryError(reasons.CREDENTIALS_MISSING, f"{message} named in prometheus.auth.secret")
+        raise QueryError(reasons.CREDENTIALS_MISSING, message)
 
     def _secret(self, name: str) -> str | None:
         try:
@@ -204,7 +189,6 @@ class PrometheusClient:
                 context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as for the API server, whose CA it may be
                 self._trust = (text, context)
         except (OSError, ValueError) as error:
-            raise QueryError(
-                reasons.AUTHORITY_UNREADABLE, f"{self.server.ca}: {quote(str(error))}"
-            ) from error
+            message = f"{self.server.ca}: {quote(str(error))}"
+            raise QueryError(reasons.AUTHORITY_UNREADABLE, message) from error
         return self._trust[1]

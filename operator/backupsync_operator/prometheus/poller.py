@@ -69,9 +69,8 @@ class SampleSource:
             raise self._outage
 
     def _means_outage(self, error: QueryError) -> bool:
-        if not error.everyone:
-            return False
-        return self._outage is not None or not error.perhaps or len(self._unanswered) >= OUTAGE_THRESHOLD
+        is_confirmed = self._outage is not None or len(self._unanswered) >= OUTAGE_THRESHOLD
+        return error.outage == "certain" or (error.outage == "possible" and is_confirmed)
 
     async def _query(self, query: JobQuery) -> Samples:
         started = loop_time()
@@ -155,9 +154,8 @@ class PrometheusPoller:
                 samples = later_samples(last_usable, await self._query(query), query.stale_after)
             except Exception:  # no response may end the polling task
                 _log.exception("job %s: could not process the response from Prometheus", key)
-                samples = unusable_samples(
-                    reasons.ANSWER_INVALID, "could not process the response from Prometheus"
-                )
+                problem = "could not process the response from Prometheus"
+                samples = unusable_samples(reasons.ANSWER_INVALID, problem)
             self._latest[key] = samples
             if not samples.problem:
                 last_usable = samples

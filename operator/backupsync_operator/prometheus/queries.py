@@ -114,9 +114,8 @@ def parse_response(body: bytes, query: JobQuery, now: float, date: str = "") -> 
     try:
         response = _decoder.decode(body)
         if response.status == "error":
-            return _no_samples(
-                query, reasons.QUERY_REFUSED, f"Prometheus rejected the query: {quote(response.error)}"
-            )
+            text = f"Prometheus rejected the query: {quote(response.error)}"
+            return _no_samples(query, reasons.QUERY_REFUSED, text)
         targets = _by_target(response.data, query)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         text = f"Prometheus returned an invalid response: {quote(str(error))}"
@@ -153,10 +152,9 @@ def error_message(body: bytes) -> str:
         return ""
 
 
-def quote(text: str | bytes) -> str:
+def quote(text: str) -> str:
     """Reduce text from Prometheus to one short, printable line for an error message."""
-    decoded = text.decode("utf-8", "replace") if isinstance(text, bytes) else text
-    beginning = decoded[: 4 * MAX_QUOTE_LENGTH]
+    beginning = text[: 4 * MAX_QUOTE_LENGTH]
     printable = "".join(character if character.isprintable() else " " for character in beginning)
     line = " ".join(printable.split())
     return line if len(line) <= MAX_QUOTE_LENGTH else f"{line[:MAX_QUOTE_LENGTH]}..."

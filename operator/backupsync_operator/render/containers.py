@@ -9,9 +9,10 @@ from msgspec import UNSET, UnsetType, structs
 
 from backupsync.checkpoints.layout import trace_file
 from backupsync.planner.kube import names
-from backupsync.planner.kube.checkpoint_storage import warm_start_of
+from backupsync.planner.kube.checkpoint_storage import gathers_files, warm_start_of
 from backupsync.planner.kube.security_context import container_security
 from backupsync.planner.kube.template_validation import pod_spec_of
+from backupsync.planner.lifecycle.roles.ddp.supervisors import with_supervision
 from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync.protocol.control_api import Desired, DesiredMember, DesiredShard
 from backupsync.protocol.launch_config import (
@@ -25,12 +26,13 @@ from backupsync.protocol.launch_config import (
     to_environment,
 )
 from backupsync.runtime import clean_stop, termination_message
+from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec.pods import GPU_RESOURCES, value_at
 from backupsync.spec.quantities import parse_quantity
 from backupsync.spec.resume import describe_source
 from backupsync.spec.training import OptimizerSpec, steps_elementwise
 from backupsync_operator.render import project
-from backupsync_operator.render.context import JobContext, pod_grace_periods
+from backupsync_operator.render.context import JobContext, main_container, pod_grace_periods
 from backupsync_operator.render.objects import ports_of, wire_port
 
 _MODULES: Final = {
@@ -80,16 +82,11 @@ def environment(
     ]
     traces_are_ephemeral = context.aggregator_place.traces == names.SCRATCH_DIRECTORY
     if replica.role == "aggregator" and traces_are_ephemeral:
-        variables.append(_storage())
+        limit = {"resource": "limits.ephemeral-storage"}  # without a limit, this is the node's capacity
+        variables.append({"name": STORAGE_VARIABLE, "valueFrom": {"resourceFieldRef": limit}})
     # The kubelet expands $(NAME) and unescapes $$, so every dollar sign is doubled.
     variables += [{"name": name, "value": value.replace("$", "$$")} for name, value in launched.items()]
     return variables
-
-
-def _storage() -> dict[str, Any]:
-    """Return the variable with a container's ephemeral storage limit, or else the node's capacity."""
-    limit = {"resource": "limits.ephemeral-storage"}
-    return {"name": STORAGE_VARIABLE, "valueFrom": {"resourceFieldRef": limit}}
 
 
 def threads_of(container: Mapping[str, Any]) -> int:
@@ -159,9 +156,23 @@ def _worker(context: JobContext, replica: ReplicaId, threads: int) -> WorkerLaun
     )
     if project.runs_upload(context):
         launch = structs.replace(launch, upload=context.uid, working_directory=names.WORKING_DIRECTORY)
-    if context.job.spec.is_ddp and context.job.spec.checkpoint.resume_from:
+    return _for_ddp(context, launch) if context.job.spec.is_ddp else launch
+
+
+def _for_ddp(context: JobContext, launch: WorkerLaunch) -> WorkerLaunch:
+    directory = context.place.directory
+    if context.job.spec.checkpoint.resume_from:
         launch = structs.replace(launch, resume=True)
-    return context.kind.complete_launch(launch, context.status, context.uid)
+    launch = structs.replace(
+        launch,
+        rendezvous=names.rendezvous(context.namespace, context.name, launch.attempt),
+        rendezvous_host=names.rendezvous_host(context.namespace, context.name),
+        working_directory=directory,
+        gathers_files=gathers_files(context.job) or UNSET,
+    )
+    # This is the job's own uid, even if it resumes another.
+    copies = f"{directory}/{OWN_DIRECTORY}/program/{context.uid}"
+    return with_supervision(launch, context.job.spec, context.status, copies)
 
 
 def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]) -> AggregatorLaunch:
@@ -252,13 +263,6 @@ def _first_desired(context: JobContext) -> Desired:
 OUR_VOLUMES = (_KEY, _SCRATCH, _TMP, names.CHECKPOINT_VOLUME, _WARM_START, _SHM)
 
 
-def _exits_zero_on_stop(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> bool:
-    """Whether a stopped process exits with 0, and tells of the stop only in its termination message."""
-    # A DDP worker's exit decides whether the job has succeeded. A sandboxed runtime may not pass the message
-    # on.
-    return role == "worker" and context.job.spec.is_ddp and not pod_spec.get("runtimeClassName")
-
-
 def complete_container(
     context: JobContext,
     role: Role,
@@ -283,7 +287,9 @@ def complete_container(
         result.pop(key, None)
     if path := container.get("terminationMessagePath"):
         variables = [*variables, {"name": termination_message.VARIABLE, "value": path}]
-    if _exits_zero_on_stop(context, role, pod_spec):
+    # A DDP worker's exit decides whether the job has succeeded. A stopped one exits with 0, and tells of the
+    # stop only in its termination message, which a sandboxed runtime may not pass on.
+    if role == "worker" and context.job.spec.is_ddp and not pod_spec.get("runtimeClassName"):
         variables = [*variables, {"name": clean_stop.VARIABLE, "value": "1"}]
     result["env"] = _merged_environment(variables, container.get("env") or ())
     result["ports"] = _ports(context, role, container.get("ports") or [])
@@ -329,7 +335,7 @@ def init_containers(context: JobContext, role: Role, pod_spec: dict[str, Any]) -
     """Return the init containers that copy BackupSync or the project. The main container must be complete."""
     if not context.runs_program(role) or not context.job.spec.needs_init_container:
         return []
-    main = next(c for c in pod_spec["containers"] if c.get("name") == role)
+    main = main_container(pod_spec, role)
     user = {key: value for key, value in main["securityContext"].items() if key.startswith("runAs")}
     installing = project.installer_container(context, main, _security(context, user, pod_spec))
     unpacking = project.init_containers(context, role, main, installing)
@@ -340,11 +346,8 @@ def volumes(context: JobContext, role: Role, pod_spec: dict[str, Any]) -> list[d
     """Return the template's volumes and the operator's, which replace any of the same name."""
     kept = [v for v in pod_spec.get("volumes") or () if v.get("name") not in OUR_VOLUMES]
     secret = {"secretName": context.secret_name, "defaultMode": _key_mode(context, pod_spec)}
-    result: list[dict[str, Any]] = [
-        {"name": _KEY, "secret": secret},
-        {"name": _SCRATCH, "emptyDir": {}},
-    ]
-    mounted = next(c for c in pod_spec["containers"] if c.get("name") == role)["volumeMounts"]
+    result: list[dict[str, Any]] = [{"name": _KEY, "secret": secret}, {"name": _SCRATCH, "emptyDir": {}}]
+    mounted = main_container(pod_spec, role)["volumeMounts"]
     if any(m.get("name") == _TMP for m in mounted):
         result.append({"name": _TMP, "emptyDir": {}})
     if any(m.get("name") == _SHM for m in mounted):
@@ -367,8 +370,8 @@ def _key_mode(context: JobContext, pod_spec: dict[str, Any]) -> int:
 
 
 def _warm_start_claim(context: JobContext) -> str | None:
-    beginning = context.beginning
-    return None if beginning is None or beginning.mounted else beginning.claim
+    warm_start = context.warm_start
+    return None if warm_start is None or warm_start.mounted else warm_start.claim
 
 
 def _warm_start_volume(context: JobContext) -> str:

@@ -4,7 +4,6 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any
 
 from backupsync.planner.kube import names
@@ -26,7 +25,6 @@ from backupsync.protocol.launch_config import PodGracePeriods
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.job import API_VERSION, DEFAULT_LABEL_PREFIX, KIND
 from backupsync_operator.k8s.nodes import Taints
-from backupsync_operator.render.job_kinds import JobKind, job_kind
 from backupsync_operator.render.pod_defaults import PodDefaults
 from backupsync_operator.render.scheduling import Placement
 
@@ -93,11 +91,6 @@ class JobContext:
         """The job's name."""
         return self.job.metadata.name
 
-    @cached_property
-    def kind(self) -> JobKind:
-        """The rules for building this job's pods and Services, which differ in DDP mode."""
-        return job_kind(self.job, self.namespace, self.place)
-
     @property
     def run_uid(self) -> str:
         """The uid under which the job's pods write their files.
@@ -134,7 +127,7 @@ class JobContext:
         return aggregator_location(self.job, self.run_uid)
 
     @property
-    def beginning(self) -> WarmStart | None:
+    def warm_start(self) -> WarmStart | None:
         """The source in `checkpoint.from`; None once the job has started, because it may be gone by then."""
         return None if self.status.begun else warm_start_of(self.job)
 
@@ -191,6 +184,15 @@ class JobContext:
 def unknown_metadata(metadata: dict[str, Any]) -> dict[str, Any]:
     """Return a template's entries that ObjectMeta lacks, so that the dry run can reject such a typo."""
     return {key: value for key, value in metadata.items() if key not in fields_of("ObjectMeta")}
+
+
+def main_container(spec: dict[str, Any], role: Role) -> dict[str, Any]:
+    """Return the role's container in a pod's `spec`, after adding it if it is missing."""
+    containers: list[dict[str, Any]] = spec.get("containers") or []
+    if not any(container.get("name") == role for container in containers):
+        containers = [{"name": role}, *containers]
+        spec["containers"] = containers
+    return next(container for container in containers if container.get("name") == role)
 
 
 def _copied(metadata: dict[str, str]) -> dict[str, str]:

@@ -14,10 +14,12 @@ from backupsync_operator.render.context import JobContext, unknown_metadata
 
 def services(context: JobContext, epoch: int) -> list[dict[str, Any]]:
     """Return the job's Services."""
-    # Shards are reached by pod address, so their Service exists only for a service mesh.
-    of_shards = [_service(context, "shard", context.selector("shard"))] if context.shards else []
-    others = (_service(context, role, context.selector(role)) for role in context.kind.extra_services)
-    return [service(context, epoch), *of_shards, *others]
+    roles: list[Role] = []
+    if context.shards:  # they are reached by pod address, so their Service exists only for a service mesh
+        roles.append("shard")
+    if context.job.spec.is_ddp:  # it gives the pods their DNS names
+        roles.append("worker")
+    return [service(context, epoch), *(_service(context, role, context.selector(role)) for role in roles)]
 
 
 def service(context: JobContext, epoch: int) -> dict[str, Any]:
@@ -29,9 +31,7 @@ def _service(context: JobContext, role: Role, selector: dict[str, str]) -> dict[
     return {
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": context.metadata(
-            names.service_name(context.name, role), {"app.kubernetes.io/component": role}
-        ),
+        "metadata": context.metadata(names.service_name(context.name, role), {names.COMPONENT_LABEL: role}),
         "spec": {
             "clusterIP": "None",
             "publishNotReadyAddresses": True,
@@ -54,7 +54,8 @@ def service_selector(context: JobContext, epoch: int) -> dict[str, str]:
 def ports_of(context: JobContext, role: Role) -> dict[str, int]:
     """Return the ports on which a role listens, by name."""
     if role == "worker":
-        return context.kind.worker_ports
+        of_ddp = {"rendezvous": names.RENDEZVOUS_PORT} if context.job.spec.is_ddp else {}
+        return {"metrics": names.METRICS_PORT, **of_ddp}
     if role == "shard":
         return {"wire": names.SHARD_WIRE_PORT}
     for_shards = {"shards": names.SHARD_CONTROL_PORT} if context.shards else {}
@@ -91,10 +92,10 @@ def claim(context: JobContext) -> dict[str, Any] | None:
     if not owned:
         metadata["labels"] = {k: v for k, v in metadata["labels"].items() if k not in names.TRACKING_LABELS}
     spec = {"accessModes": ["ReadWriteOnce"], **(template.get("spec") or {})}
-    class_annotation = (
-        {names.CLASS_ANNOTATION: spec["storageClassName"]} if spec.get("storageClassName") else {}
-    )
-    if annotations := {**(given.get("annotations") or {}), **class_annotation}:
+    annotations = dict(given.get("annotations") or {})
+    if spec.get("storageClassName"):
+        annotations[names.CLASS_ANNOTATION] = spec["storageClassName"]
+    if annotations:
         metadata["annotations"] = annotations
     metadata |= unknown_metadata(given)
     return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}
@@ -103,24 +104,28 @@ def claim(context: JobContext) -> dict[str, Any] | None:
 def budgets(context: JobContext) -> list[dict[str, Any]]:
     """Return the job's PodDisruptionBudgets."""
     roles: tuple[Role, ...] = ("worker", "aggregator", "shard")
-    by_role = (budget(context, role) for role in roles)
-    return [body for body in by_role if body is not None]
+    needed = {role: _min_available(context, role) for role in roles}
+    return [_budget(context, role, count) for role, count in needed.items() if count]
 
 
-def budget(context: JobContext, role: Role = "worker") -> dict[str, Any] | None:
-    """Return a role's PodDisruptionBudget, or None if all of its pods may be evicted at once."""
+def _min_available(context: JobContext, role: Role) -> int:
+    """Return how many pods of `role` a drain must leave; 0 if it may evict all."""
+    spec = context.job.spec
     if role == "shard":
-        min_available = _shards_to_keep(context)
-    else:
-        min_available = context.kind.min_available(role, training=context.status.phase == "Running")
-    if not min_available:
-        return None
+        return _shards_to_keep(context)
+    if spec.is_ddp:
+        return spec.aggregation.total if role == "worker" and not spec.program.resumes else 0
+    if role == "worker":
+        return spec.aggregation.workers if spec.aggregation.backup_workers else 0
+    # A drain would end a job whose checkpoints are lost with its aggregator.
+    return int(context.status.phase == "Running" and not context.place.durable)
+
+
+def _budget(context: JobContext, role: Role, min_available: int) -> dict[str, Any]:
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
-        "metadata": context.metadata(
-            names.budget_name(context.name, role), {"app.kubernetes.io/component": role}
-        ),
+        "metadata": context.metadata(names.budget_name(context.name, role), {names.COMPONENT_LABEL: role}),
         "spec": {
             "minAvailable": min_available,
             "unhealthyPodEvictionPolicy": "AlwaysAllow",
@@ -133,7 +138,7 @@ def _shards_to_keep(context: JobContext) -> int:
     """Return the shards' `minAvailable`: a drain may evict one only while every part has a mirror."""
     status = context.status
     if not (context.job.spec.has_mirrors and status.parts and status.progress):
-        return 0
+        return 0  # an evicted shard passes on its state during its grace period
     # A fixed number would not do, because a new pod counts as available before it has received its state.
     mirrored = all(part.mirror is not None for part in status.parts)
     settled = all(shard.state == "Live" for shard in status.progress.shards)

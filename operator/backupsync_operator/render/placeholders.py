@@ -12,14 +12,13 @@ from backupsync.planner.kube import names
 from backupsync.planner.kube.security_context import container_security
 from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync.planner.lifecycle.types.status import Relocation
-from backupsync_operator.render.context import JobContext
+from backupsync_operator.render.context import JobContext, main_container
 from backupsync_operator.render.pods import leave_nodes, pod
-from backupsync_operator.render.scheduling import avoid_pods
+from backupsync_operator.render.scheduling import REQUIRED, avoid_pods
 
 Object = dict[str, Any]
 SPARE_SECONDS: Final = 3600
 """How much longer a placeholder sleeps than the move can take. It then exits, in case nobody deletes it."""
-_REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _LOCAL_VOLUMES: Final = ("configMap", "downwardAPI", "emptyDir", "image", "projected", "secret")
 """The volumes that every node can provide. They do not affect scheduling, so a placeholder omits them."""
 _REPLICA_LABELS: Final = (names.ROLE_LABEL, names.RANK_LABEL, names.ATTEMPT_LABEL)
@@ -45,7 +44,7 @@ def placeholder_pod(context: JobContext, relocation: Relocation) -> Object:
 def _metadata(context: JobContext, number: int, given: Object) -> Object:
     """Keep the user's labels and annotations, on which admission policies and affinities may depend."""
     labels = {key: value for key, value in given["labels"].items() if key not in _REPLICA_LABELS}
-    labels |= {"app.kubernetes.io/component": "placeholder", names.PLACEHOLDER_LABEL: "aggregator"}
+    labels |= {names.COMPONENT_LABEL: "placeholder", names.PLACEHOLDER_LABEL: "aggregator"}
     metadata = context.metadata(names.placeholder_name(context.name, number), labels)
     annotations = given.get("annotations", {}).items()
     kept = {key: value for key, value in annotations if not key.startswith(_CONTAINER_ANNOTATIONS)}
@@ -54,7 +53,7 @@ def _metadata(context: JobContext, number: int, given: Object) -> Object:
 
 def _replace_containers(context: JobContext, spec: Object) -> None:
     """Make each container sleep, but keep its resources so that quotas and LimitRanges treat it alike."""
-    main = next(container for container in spec["containers"] if container.get("name") == "aggregator")
+    main = main_container(spec, "aggregator")
     others = [container for container in spec["containers"] if container is not main]
     init_containers = spec.get("initContainers") or []
     mounted = set()
@@ -109,7 +108,7 @@ def _implied_anti_affinity(context: JobContext, replica: Object) -> Iterator[Obj
     roles: tuple[Role, ...] = ("shard", "worker") if context.shards else ("worker",)
     for other in roles:
         affinity = pod(context, ReplicaId(other, 0, 1))["spec"].get("affinity") or {}
-        for term in (affinity.get("podAntiAffinity") or {}).get(_REQUIRED) or ():
+        for term in (affinity.get("podAntiAffinity") or {}).get(REQUIRED) or ():
             if _selects(term.get("labelSelector"), labels):
                 selector = {"matchLabels": context.selector(other)}
                 yield {"labelSelector": selector, "topologyKey": term["topologyKey"]}

@@ -11,9 +11,11 @@ from typing import Any, NamedTuple
 
 from backupsync.analysis.memory_needs import MEBIBYTE
 from backupsync.planner.kube import names
+from backupsync.planner.kube.checkpoint_storage import can_share
 from backupsync.planner.kube.security_context import pod_security, without_fs_group
 from backupsync.planner.kube.shared_claims import attach_read_only, omits_fs_group
 from backupsync.planner.kube.template_validation import container_of, pod_spec_of, template_of, user_of
+from backupsync.planner.lifecycle.roles.ddp.workers import saves_on_sigterm
 from backupsync.planner.lifecycle.roles.sharding.default_shards import requests_estimated_memory
 from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync.planner.lifecycle.types.status import JobStatus
@@ -30,7 +32,12 @@ from backupsync_operator.render.containers import (
     threads_of,
     volumes,
 )
-from backupsync_operator.render.context import JobContext, default_grace_seconds, unknown_metadata
+from backupsync_operator.render.context import (
+    JobContext,
+    default_grace_seconds,
+    main_container,
+    unknown_metadata,
+)
 from backupsync_operator.render.pod_defaults import (
     apply_defaults,
     apply_runtime_class,
@@ -62,7 +69,7 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     """Return the Kubernetes Pod for one of a job's processes, such as a worker, a shard or the aggregator."""
     template = copy.deepcopy(dict(template_of(context.job, replica.role)))
     spec: dict[str, Any] = template.get("spec") or {}
-    container = _main_container(spec, replica.role)
+    container = main_container(spec, replica.role)
     if replica.role == "shard":
         shards.inherit(context, spec, container)
     if replica.role != "worker" and context.job.spec.has_program_optimizer:
@@ -77,32 +84,19 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
         spec["dnsPolicy"] = "ClusterFirstWithHostNet"
     spec["securityContext"] = _pod_security(context, replica.role, spec.get("securityContext") or {})
     has_gpus = gpus_of(_resources(context, replica.role)) > 0
-    apply_runtime_class(
-        spec, context.defaults[replica.role], has_gpus=has_gpus
-    )  # the container depends on it
+    # The main container depends on the RuntimeClass.
+    apply_runtime_class(spec, context.defaults[replica.role], has_gpus=has_gpus)
     _complete_containers(context, replica, spec)
     if added := init_containers(context, replica.role, spec):
         spec["initContainers"] = [*added, *(spec.get("initContainers") or ())]
-    _keep_init_logs(spec.get("initContainers") or [])
+    for init in spec.get("initContainers") or ():  # the pod's status then has the end of a failed one's log
+        init.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
     spec["volumes"] = volumes(context, replica.role, spec)
     attach_read_only(spec)
-    if replica.role == "worker":
-        context.kind.complete_worker(replica, spec)
+    if replica.role == "worker" and context.job.spec.is_ddp:
+        _complete_ddp_worker(context, replica, spec)
     planned = _nodes_to_avoid(context.status, replica)
-    if suspected := [node for node in planned.suspected if node not in planned.left]:
-        spec["affinity"] = avoid_nodes(spec.get("affinity"), suspected)
-    peers = {names.UID_LABEL: context.uid, names.ROLE_LABEL: replica.role}
-    apply_defaults(spec, context.defaults[replica.role], peers, spreads=not planned.suspected)
-    _avoid_suspected_nodes(context, replica.role, planned, spec)
-    if replica.role == "worker":
-        _avoid_shards_on(context, spec, suspected)
-        if len(suspected) > 1 and not planned.left:
-            # The first is the node that it has just left. If all are suspected, any other is still better.
-            spec["affinity"] = avoid_nodes(spec.get("affinity"), suspected[:1])
-        if context.status.nodes_without_gpu:
-            spec["affinity"] = avoid_nodes(spec.get("affinity"), context.status.nodes_without_gpu)
-    elif replica.role == "shard":
-        shard_placement.place(context, spec, replica)
+    _add_preferences(context, replica, planned, spec)
     body = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -113,6 +107,44 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     _avoid_terminating_nodes(context, result["spec"])
     leave_nodes(context, result["spec"], replica.role, planned.left, planned.ranks)
     return result
+
+
+def _complete_ddp_worker(context: JobContext, replica: ReplicaId, spec: dict[str, Any]) -> None:
+    """Give the pod a DNS name, and an emptyDir in place of a PVC that only worker 0 can mount."""
+    spec["hostname"] = names.pod_name(context.name, replica)
+    spec["subdomain"] = names.service_name(context.name, "worker")
+    if replica.rank and not can_share(context.job, context.place, "worker"):
+        own = {"name": names.CHECKPOINT_VOLUME, "emptyDir": {}}
+        spec["volumes"] = [own if v.get("name") == own["name"] else v for v in spec["volumes"]]
+
+
+def _add_preferences(
+    context: JobContext, replica: ReplicaId, planned: _Avoidance, spec: dict[str, Any]
+) -> None:
+    """Add the operator's defaults to a pod's `spec`, and the nodes that it should prefer or avoid."""
+    if suspected := [node for node in planned.suspected if node not in planned.left]:
+        spec["affinity"] = avoid_nodes(spec.get("affinity"), suspected)
+    peers = {names.UID_LABEL: context.uid, names.ROLE_LABEL: replica.role}
+    apply_defaults(spec, context.defaults[replica.role], peers, spreads=not planned.suspected)
+    handled = (*planned.left, *planned.suspected)
+    if found_slow := [node for node in context.suspected if node not in handled]:
+        spec["affinity"] = avoid_nodes(spec.get("affinity"), found_slow)
+        _weaken_default_spread(context, replica.role, spec)
+    if replica.role == "worker":
+        _avoid_shards_on(context, spec, suspected)
+        if len(suspected) > 1 and not planned.left:
+            # The first is the node that it has just left. If all are suspected, any other is still better.
+            spec["affinity"] = avoid_nodes(spec.get("affinity"), suspected[:1])
+        if context.status.nodes_without_gpu:
+            spec["affinity"] = avoid_nodes(spec.get("affinity"), context.status.nodes_without_gpu)
+    elif replica.role == "shard":
+        shard_placement.place(context, spec, replica)
+
+
+def worker_annotations(context: JobContext) -> dict[str, str]:
+    """Protect a DDP job's workers unless the script saves on SIGTERM, since evicting one restarts all."""
+    loses_steps = context.job.spec.is_ddp and not saves_on_sigterm(context.job.spec, context.status)
+    return {"karpenter.sh/do-not-disrupt": "true"} if loses_steps else {}
 
 
 def spreads_gpu_workers(context: JobContext) -> bool:
@@ -141,9 +173,9 @@ def leave_nodes(
     ranks: Collection[int] | None = None,
 ) -> None:
     """Keep a new pod off the nodes `left`, which its predecessors (of `role`, and of any `ranks`) leave."""
-    nodes = [node for node in left if not _is_excluded_by_taint(context, spec, node)]
-    if not nodes:
-        return
+    # A taint that the pod does not tolerate keeps it off a node already.
+    tolerations = spec.get("tolerations")
+    nodes = [node for node in left if tolerated_nodes(tolerations, {node: context.leaving.get(node, ())})]
     predecessors = {
         replica: node
         for replica, node in context.pod_nodes.items()
@@ -154,11 +186,9 @@ def leave_nodes(
     if predecessors:
         spec["affinity"] = avoid_pods(spec.get("affinity"), _terms_for(context, role, predecessors))
     if vacated := [node for node in nodes if node not in predecessors.values()]:
-        _avoid_vacated_nodes(context, spec, role, vacated)
-
-
-def _is_excluded_by_taint(context: JobContext, spec: dict[str, Any], node: str) -> bool:
-    return not tolerated_nodes(spec.get("tolerations"), {node: context.leaving.get(node, ())})
+        # This must outweigh the affinities and the spread that brought the predecessors there.
+        spec["affinity"] = avoid_nodes(spec.get("affinity"), vacated, overrides=True)
+        _weaken_default_spread(context, role, spec)
 
 
 def _terms_for(context: JobContext, role: Role, replicas: Collection[ReplicaId]) -> Iterator[dict[str, Any]]:
@@ -181,12 +211,6 @@ def _avoid_shards_on(context: JobContext, spec: dict[str, Any], nodes: Collectio
             spec["affinity"] = prefer(spec.get("affinity"), "podAntiAffinity", weighted)
 
 
-def _avoid_vacated_nodes(context: JobContext, spec: dict[str, Any], role: Role, nodes: Sequence[str]) -> None:
-    """Make a pod avoid `nodes`, despite the affinities and spread that brought its predecessors there."""
-    spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes, overrides=True)
-    _weaken_default_spread(context, role, spec)
-
-
 def _pod_security(context: JobContext, role: Role, given: dict[str, Any]) -> dict[str, Any]:
     """Return a pod's security context: the `given` one, with the operator's defaults added."""
     # An aggregator that writes to the volume on which a DDP job's script saves runs as the workers' user.
@@ -197,15 +221,6 @@ def _pod_security(context: JobContext, role: Role, given: dict[str, Any]) -> dic
     if not context.openshift and omits_fs_group(context.job, role, annotations, context.untouched):
         return without_fs_group(security)
     return security
-
-
-def _main_container(spec: dict[str, Any], role: Role) -> dict[str, Any]:
-    """Return the role's container in a pod's `spec`, after adding it if it is missing."""
-    containers: list[dict[str, Any]] = spec.get("containers") or []
-    if not any(container.get("name") == role for container in containers):
-        containers = [{"name": role}, *containers]
-        spec["containers"] = containers
-    return next(container for container in containers if container.get("name") == role)
 
 
 def _complete_containers(context: JobContext, replica: ReplicaId, spec: dict[str, Any]) -> None:
@@ -221,26 +236,11 @@ def _complete_containers(context: JobContext, replica: ReplicaId, spec: dict[str
             share_memory(containers[index], spec)
 
 
-def _keep_init_logs(containers: list[dict[str, Any]]) -> None:
-    """Make the kubelet copy the end of a failed init container's log into the pod's status."""
-    for container in containers:
-        container.setdefault("terminationMessagePolicy", "FallbackToLogsOnError")
-
-
 def _avoid_terminating_nodes(context: JobContext, spec: dict[str, Any]) -> None:
     """Make a pod prefer other nodes to those that are about to be removed, if it tolerates their taints."""
     if nodes := tolerated_nodes(spec.get("tolerations"), context.leaving):
         # A requirement would outlast the termination notice, and Karpenter may provision no node for it.
         spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes)
-
-
-def _avoid_suspected_nodes(
-    context: JobContext, role: Role, planned: _Avoidance, spec: dict[str, Any]
-) -> None:
-    """Make a pod avoid, if it can, the nodes that any job has found slow. The caller handles `planned`."""
-    if nodes := [node for node in context.suspected if node not in (*planned.left, *planned.suspected)]:
-        spec["affinity"] = avoid_nodes(spec.get("affinity"), nodes)
-        _weaken_default_spread(context, role, spec)
 
 
 def _weaken_default_spread(context: JobContext, role: Role, spec: dict[str, Any]) -> None:
@@ -301,7 +301,7 @@ def _metadata(context: JobContext, replica: ReplicaId, given: dict[str, Any]) ->
     result = context.metadata(names.pod_name(context.name, replica), labels, blocks_deletion=True)
     result |= unknown_metadata(given)
     annotations = {
-        **(context.kind.worker_annotations(context.status) if replica.role == "worker" else {}),
+        **(worker_annotations(context) if replica.role == "worker" else {}),
         **(shards.default_annotations(context) if replica.role == "shard" else defaults.annotations),
         **context.inherited_annotations(),
         **(given.get("annotations") or {}),

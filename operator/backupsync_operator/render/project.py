@@ -8,7 +8,7 @@ from backupsync.planner.kube.security_context import pod_security
 from backupsync.planner.kube.template_validation import container_of, pod_spec_of
 from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.spec.pods import value_at
-from backupsync_operator.render.context import JobContext
+from backupsync_operator.render.context import JobContext, main_container
 
 Object = dict[str, Any]
 
@@ -123,9 +123,7 @@ def upload_pod(context: JobContext, aggregator: Object) -> Object:
     It has the `aggregator` pod's user, placement and claims, so its volume is bound where the aggregator can
     use it. It also has that pod's annotations, which keep autoscalers from evicting it.
     """
-    main = next(
-        candidate for candidate in aggregator["spec"]["containers"] if candidate.get("name") == "aggregator"
-    )
+    main = main_container(aggregator["spec"], "aggregator")
     container = {
         "name": names.UPLOAD_CONTAINER,
         "image": context.images.installer,
@@ -143,7 +141,7 @@ def upload_pod(context: JobContext, aggregator: Object) -> Object:
     spec["volumes"] = [volume for volume in spec["volumes"] if "persistentVolumeClaim" in volume]
     replica_labels = (names.ROLE_LABEL, names.RANK_LABEL, names.ATTEMPT_LABEL)
     labels = {k: v for k, v in aggregator["metadata"]["labels"].items() if k not in replica_labels}
-    labels["app.kubernetes.io/component"] = "upload"
+    labels[names.COMPONENT_LABEL] = "upload"
     metadata = context.metadata(names.upload_name(context.name), labels, blocks_deletion=True)
     # The API server rejects an AppArmor annotation for a container that the pod does not have.
     given = aggregator["metadata"].get("annotations", {})

@@ -10,20 +10,23 @@ _WEIGHT: Final = 100
 """The maximum weight of a node affinity, which makes avoided nodes the last choice."""
 _SKEW_PER_POD: Final = 2
 """With this `maxSkew` per pod, a spread's bonus for an empty node is under half of an affinity's penalty."""
-_REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED: Final = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
-def avoid_nodes(
-    affinity: Any, nodes: Sequence[str], *, required: bool = False, overrides: bool = False
-) -> Any:
-    """Return `affinity`, extended to avoid `nodes`. A malformed one is left for the API server to explain.
+def avoid_nodes(affinity: Any, nodes: Sequence[str], *, overrides: bool = False) -> Any:
+    """Return `affinity` with a preference against `nodes`. The API server explains a malformed one.
 
-    With `overrides`, the existing preferred node affinities no longer match `nodes`. Karpenter adds no node
-    for a pod for which this is `required`, so the operator uses `avoid_pods` instead.
+    With `overrides`, the existing preferred node affinities no longer match `nodes`. For a requirement, use
+    `avoid_pods`, because Karpenter adds no node for a pod whose requirements name a node.
     """
+    fields = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
     try:
-        return _merged(affinity, nodes, required=required, overrides=overrides)
+        result = copy.deepcopy(dict(affinity or {}))
+        if overrides:
+            preferred = (result.get("nodeAffinity") or {}).get(_PREFERRED) or ()
+            _restrict((term.get("preference") for term in preferred), fields)
+        return prefer(result, "nodeAffinity", {"weight": _WEIGHT, "preference": {"matchFields": fields}})
     except (AttributeError, TypeError, ValueError):
         return affinity
 
@@ -37,10 +40,10 @@ def require(affinity: Any, kind: str, terms: Iterable[Mapping[str, Any]]) -> Any
     """Return `affinity` with more required `terms`; `kind` is `podAffinity` or `podAntiAffinity`."""
     try:
         inner = (affinity or {}).get(kind) or {}
-        required = [*(inner.get(_REQUIRED) or ()), *terms]
+        required = [*(inner.get(REQUIRED) or ()), *terms]
     except (AttributeError, TypeError):
         return affinity
-    return {**(affinity or {}), kind: {**inner, _REQUIRED: required}}
+    return {**(affinity or {}), kind: {**inner, REQUIRED: required}}
 
 
 def weaken_spread(constraints: Iterable[dict[str, Any]], pods: int) -> None:
@@ -58,25 +61,6 @@ def prefer(affinity: Mapping[str, Any] | None, kind: str, term: Mapping[str, Any
     """Return `affinity` with one more weighted `term`; `kind` is a key such as `podAffinity`."""
     inner = (affinity or {}).get(kind) or {}
     return {**(affinity or {}), kind: {**inner, _PREFERRED: [*(inner.get(_PREFERRED) or ()), term]}}
-
-
-def _merged(affinity: Any, nodes: Sequence[str], *, required: bool, overrides: bool) -> Any:
-    result = copy.deepcopy(dict(affinity or {}))
-    if not nodes:
-        return result
-    inner = result.get("nodeAffinity") or {}
-    result["nodeAffinity"] = inner
-    fields = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]
-    if overrides:
-        _restrict((term.get("preference") for term in inner.get(_PREFERRED) or ()), fields)
-    if not required:
-        return prefer(result, "nodeAffinity", {"weight": _WEIGHT, "preference": {"matchFields": fields}})
-    terms = (inner.get(_REQUIRED) or {}).get("nodeSelectorTerms")
-    if not terms:
-        inner[_REQUIRED] = {"nodeSelectorTerms": [{"matchFields": fields}]}
-        return result
-    _restrict(terms, fields)
-    return result
 
 
 def _restrict(terms: Iterable[dict[str, Any]], fields: Sequence[Mapping[str, Any]]) -> None:

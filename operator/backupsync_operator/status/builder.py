@@ -93,7 +93,7 @@ def status_of(
     fields = observed_status(memory, observation, (old or {}).get("state") or "Running", now) | {
         "replicas": _effective_workers(memory, view.job),
         "selector": names.role_selector(view.job.metadata.name, "worker"),
-        "remarks": _with_planner_remarks(_remarks(view, old), memory),
+        "remarks": _remarks(memory, view, old) or None,
         "images": {role: image for role, image in vars(view.images).items() if image},
         "defaults": None if view.defaults is None else dict(view.defaults),
         "operatorVersion": view.operator_version,
@@ -162,24 +162,16 @@ def _describe_slow_workers(memory: JobStatus) -> str:
     return f"{name_workers(ranks)} {'is' if len(ranks) == 1 else 'are'} slow"
 
 
-def _remarks(view: StatusInputs, old: Mapping[str, Any] | None) -> list[dict[str, Any]] | None:
-    """Return the warnings about the templates, then the aggregator's, from `old` if it does not respond."""
-    remarks = (*template_warnings(view.job), *(view.remarks or ()))
-    entries = [{"reason": r.reason, "message": r.message[:MAX_TEXT_LENGTH]} for r in remarks]
-    if view.remarks is None:
-        entries += [r for r in (old or {}).get("remarks") or () if r.get("reason") not in TEMPLATE_REASONS]
-    return entries[:MAX_REMARKS] or None
-
-
-def _with_planner_remarks(
-    other_remarks: list[dict[str, Any]] | None, memory: JobStatus
-) -> list[dict[str, Any]] | None:
-    planner_remarks = [
+def _remarks(memory: JobStatus, view: StatusInputs, old: Mapping[str, Any] | None) -> list[dict[str, Any]]:
+    """Return the warnings of the planner, the templates and the aggregator, from `old` if that is silent."""
+    own = [
         {"reason": r.reason, "message": truncate_middle(r.message, MAX_TEXT_LENGTH)} for r in memory.remarks
     ]
-    return [*planner_remarks, *(remark for remark in other_remarks or () if remark not in planner_remarks)][
-        :MAX_REMARKS
-    ] or None
+    remarks = (*template_warnings(view.job), *(view.remarks or ()))
+    others = [{"reason": r.reason, "message": r.message[:MAX_TEXT_LENGTH]} for r in remarks]
+    if view.remarks is None:
+        others += [r for r in (old or {}).get("remarks") or () if r.get("reason") not in TEMPLATE_REASONS]
+    return [*own, *(entry for entry in others[:MAX_REMARKS] if entry not in own)][:MAX_REMARKS]
 
 
 def _effective_workers(memory: JobStatus, job: BackupSyncJob) -> int:

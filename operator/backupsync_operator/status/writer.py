@@ -7,6 +7,7 @@ status or that of a new job of the same name.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Final
 
 from msgspec import structs
@@ -19,6 +20,7 @@ from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.spec import BackupSyncJob
 from backupsync.spec.defaults import Defaults
+from backupsync_operator.clock import loop_time
 from backupsync_operator.k8s.api import Api, ApiError, Conflict, NotFound
 from backupsync_operator.k8s.claim_observer import PendingClaims
 from backupsync_operator.k8s.event_recorder import LastRefusalEvent
@@ -46,15 +48,14 @@ class StatusConflict(Exception):  # noqa: N818 -- a state
     """The job changed on the server since the last write, so it must be read and reconciled again."""
 
 
+@dataclass
 class CreationBackoff:
     """How long to wait before creating a job's objects again, after the API server has rejected some."""
 
-    def __init__(self) -> None:
-        self.rejections: tuple[Rejection, ...] = ()
-        self.rejected = 0
-        """How many tries in a row to create the job's objects the API server has rejected."""
-        self.until = 0.0
-        """The event loop's time before which the rejected objects are not created again."""
+    rejections: tuple[Rejection, ...] = ()
+    rejected_tries: int = 0
+    until: float = 0.0
+    """The event loop's time before which the rejected objects are not created again."""
 
 
 class JobRecord:
@@ -88,8 +89,8 @@ class JobRecord:
         """Why the job runs without a NetworkPolicy, so that the event is not repeated."""
         self.generation = 0
         """The metadata.generation that was last reconciled."""
-        self.tries = CreationBackoff()
-        self.surges = CreationBackoff()
+        self.backoff = CreationBackoff()
+        self.surge_backoff = CreationBackoff()
         """The backoff of surge pods is separate, so that it delays no other pod."""
         self.untried = self.base.get("observedGeneration") == generation_of(resource)
         """Whether this process took over a reconciled job and has tried to create nothing yet, so that it
@@ -116,11 +117,6 @@ class JobRecord:
         self._job: tuple[object, BackupSyncJob] | None = None
 
     @property
-    def rejections(self) -> tuple[Rejection, ...]:
-        """The API server's refusals to create the job's objects in the latest tries, with the reasons."""
-        return self.tries.rejections + self.surges.rejections
-
-    @property
     def untouched(self) -> frozenset[UserVolume]:
         """The user's volumes to which the kubelet is known to apply no `fsGroup`."""
         return frozenset(volume for volume, is_untouched in self.is_untouched.items() if is_untouched)
@@ -142,9 +138,9 @@ class JobRecord:
         self.generation = generation
         self.validated = frozenset()
         self.claim_retry_at = 0.0
-        for tries in (self.tries, self.surges):
-            tries.rejections = ()
-            tries.until = 0.0
+        for backoff in (self.backoff, self.surge_backoff):
+            backoff.rejections = ()
+            backoff.until = 0.0
 
     def written_job(self, resource: Object, parse: Callable[[Object], BackupSyncJob]) -> BackupSyncJob:
         """Return the job as its user wrote it, cached until its generation or annotations change."""
@@ -188,9 +184,8 @@ class StatusWriter:
                 return False
             if reported is not None:
                 memory = structs.replace(memory, progress=reported)
-            unchanged = memory.progress == record.written.progress and not must_persist(
-                record.written, memory
-            )
+            written = record.written
+            unchanged = memory.progress == written.progress and not must_persist(written, memory)
             if unchanged and memory.time.activity != "Restarting":  # otherwise `jobTime` grows
                 status = status_of(memory, view, record.base, self._clock())
                 if all(status.get(field) == record.base.get(field) for field in _POD_FIELDS):
@@ -301,12 +296,11 @@ class ProgressWriter:
 
     async def run(self) -> None:
         """Write each running job's progress into its status whenever that is due, until cancelled."""
-        loop = asyncio.get_running_loop()
-        budget = TokenBucket(self._rate, loop.time())
+        budget = TokenBucket(self._rate, loop_time())
         while True:
             await asyncio.sleep(self._tick_seconds)
             for key in sorted(self._due, key=lambda k: self._due.get(k, 0.0)):
-                now = loop.time()
+                now = loop_time()
                 if key not in self._due or self._due[key] > now:  # it may have been dropped during a write
                     continue
                 if not budget.take(now):

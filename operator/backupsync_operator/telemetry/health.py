@@ -15,24 +15,12 @@ Check = Callable[[], str]
 """Returns a description of the problem, or an empty string."""
 
 
-class Health:
-    """The operator's liveness (/healthz) and readiness (/readyz) checks, by name."""
+class HttpServer:
+    """Serves /metrics, and the named checks of liveness (/healthz) and readiness (/readyz), until closed."""
 
-    def __init__(self) -> None:
+    def __init__(self, metrics: OperatorMetrics) -> None:
         self.alive: dict[str, Check] = {}
         self.ready: dict[str, Check] = {}
-
-    def problems(self, checks: Mapping[str, Check]) -> list[str]:
-        """Run the checks and return one line per problem."""
-        results = ((name, check()) for name, check in checks.items())
-        return [f"{name}: {problem}" for name, problem in results if problem]
-
-
-class HttpServer:
-    """Serves /healthz, /readyz and /metrics until closed."""
-
-    def __init__(self, health: Health, metrics: OperatorMetrics) -> None:
-        self._health = health
         self._metrics = metrics
         self._runner: web.AppRunner | None = None
         self.port = 0
@@ -40,8 +28,8 @@ class HttpServer:
     async def start(self, port: int) -> None:
         """Listen at `port` on every address or, if it is 0, at a free port on localhost. Raises OSError."""
         application = web.Application()
-        application.router.add_get("/healthz", partial(self._respond, self._health.alive))
-        application.router.add_get("/readyz", partial(self._respond, self._health.ready))
+        application.router.add_get("/healthz", partial(self._respond, self.alive))
+        application.router.add_get("/readyz", partial(self._respond, self.ready))
         application.router.add_get("/metrics", self._exposition)
         self._runner = web.AppRunner(application, access_log=None)
         await self._runner.setup()
@@ -57,13 +45,11 @@ class HttpServer:
             await self._runner.cleanup()
 
     async def _exposition(self, _: web.Request) -> web.Response:
-        return web.Response(
-            body=self._metrics.exposition(),
-            headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"},
-        )
+        headers = {"Content-Type": "text/plain; version=0.0.4; charset=utf-8"}
+        return web.Response(body=self._metrics.exposition(), headers=headers)
 
     async def _respond(self, checks: Mapping[str, Check], _: web.Request) -> web.Response:
-        problems = self._health.problems(checks)
-        if problems:
+        results = ((name, check()) for name, check in checks.items())
+        if problems := [f"{name}: {problem}" for name, problem in results if problem]:
             return web.Response(status=503, text="\n".join(problems) + "\n")
         return web.Response(text="ok\n")

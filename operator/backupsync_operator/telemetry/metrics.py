@@ -1,7 +1,7 @@
 """The Prometheus metrics of the operator and of each job."""
 
 import collections
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
@@ -12,14 +12,12 @@ from prometheus_client.registry import Collector
 
 from backupsync import reasons
 from backupsync.analysis.waiting.time_shares import PARTS
-from backupsync.analysis.waiting.totals import TimeBreakdown
 from backupsync.planner.kube.job_status import job_time, live_shards
 from backupsync.planner.lifecycle.state.descriptions import applied_rule, straggler_ranks
 from backupsync.planner.lifecycle.types.actions import Plan
 from backupsync.planner.lifecycle.types.observed import Observed, Role
 from backupsync.planner.lifecycle.types.status import JobCondition, JobStatus
 from backupsync.planner.stragglers.remediation_history import remaining_budget
-from backupsync.protocol.status_fields import AppliedRule, JobTime
 from backupsync.spec import BackupSyncJob
 from backupsync_operator.k8s.kinds import Key
 
@@ -36,28 +34,12 @@ _BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75, 1.0, 1.5, 2.5, 5.0, 
 
 @dataclass
 class JobValues:
-    """The metric values of one job."""
+    """The series of one job, each as its metric's name, its additional labels and its value."""
 
-    info: tuple[str, ...] = ()
     conditions: tuple[JobCondition, ...] = ()
-    pending: collections.Counter[tuple[Role, WaitsFor]] = field(default_factory=collections.Counter)
-    ended: float | None = None
-    """The Unix time at which the job ended; None until then."""
-    shards: dict[str, int] = field(default_factory=dict)
-    """The number of shards that are `desired`, `live`, `slow` or `moving`; empty without shards."""
-    time: JobTime | None = None
-    breakdown: TimeBreakdown | None = None
-    rule: AppliedRule | None = None
-    stragglers: tuple[tuple[str, str, str], ...] = ()
-    """The rank, node and cause of each straggler."""
-    scores: dict[int, float] = field(default_factory=dict)
-    budget: int = 0
-    remediations: collections.Counter[tuple[str, str]] = field(default_factory=collections.Counter)
-    """How often slow workers were restarted or replaced, or that was cancelled, by action and cause."""
-    suppressed: collections.Counter[str] = field(default_factory=collections.Counter)
-    """How often a remedy was blocked, by the name of the check, such as `Cooldown`."""
-    errors: collections.Counter[str] = field(default_factory=collections.Counter)
-    """The number of Prometheus queries for the job that gave no usable samples, by reason."""
+    planned: tuple[_Series, ...] = (("job_stragglers", (), 0), ("straggler_budget_remaining", (), 0))
+    times: tuple[_Series, ...] = ()
+    counts: collections.Counter[tuple[str, tuple[str, ...]]] = field(default_factory=collections.Counter)
 
 
 class JobMetrics(Collector):
@@ -71,29 +53,27 @@ class JobMetrics(Collector):
     ) -> None:
         """Update a job's metrics after a reconcile."""
         values = self._jobs.setdefault(key, JobValues())
-        aggregation = job.spec.aggregation
-        stragglers = job.spec.stragglers
-        counts = (str(aggregation.workers), str(aggregation.backup_workers))
-        values.info = (uid, str(aggregation.mode), *counts, str(stragglers.mode))
+        observed = observed or Observed()
         values.conditions = plan.status.conditions
-        values.budget = remaining_budget(stragglers, plan.status.stragglers, now)
-        values.ended = plan.status.completion_time
-        values.pending = (
-            collections.Counter(_pending(observed)) if observed is not None else collections.Counter()
+        values.planned = (
+            *_job_series(uid, job, plan.status, observed),
+            *_straggler_series(job, plan, observed, now),
         )
-        if plan.status.quota_wait is not None:  # also between its tries, when nothing is being rejected
-            values.pending["worker", "room"] = len(plan.status.members)
-        values.shards = _shard_counts(aggregation.shard_replicas, plan.status)
         self.progressed(key, plan.status, now)
-        values.rule = applied_rule(plan.status, stragglers.mode)
-        values.stragglers = tuple(_stragglers(plan, observed))
-        self._record_assessment(values, plan)
+        if (assessment := plan.assessment) is None:
+            return
+        if (remedy := assessment.remedy) is not None and not remedy.dry:
+            causes = {verdict.rank: verdict.cause for verdict in assessment.verdicts}
+            values.counts["remediations", (remedy.kind, causes.get(remedy.rank) or "unknown")] += 1
+        if assessment.fresh:
+            values.counts.update(
+                ("remediations_suppressed", (v.guard,)) for v in assessment.verdicts if v.guard
+            )
 
     def progressed(self, key: Key, memory: JobStatus, now: float) -> None:
         """Update where a job's time has gone, also between reconciles, which may be minutes apart."""
         if key in self._jobs:
-            self._jobs[key].time = job_time(memory, now)
-            self._jobs[key].breakdown = memory.progress.time_breakdown if memory.progress else None
+            self._jobs[key].times = tuple(_time_series(memory, now))
 
     def refused(self, key: Key, reason: reasons.Reason) -> None:
         """Export the condition Accepted=False for a job that cannot run, and keep its other metrics."""
@@ -104,7 +84,7 @@ class JobMetrics(Collector):
     def failed(self, key: Key, reason: str) -> None:
         """Count a job's Prometheus query that gave no usable samples."""
         if key in self._jobs:
-            self._jobs[key].errors[reason] += 1
+            self._jobs[key].counts["metrics_query_errors", (reason,)] += 1
 
     def forget(self, key: Key) -> None:
         """Remove the series of a deleted job."""
@@ -122,20 +102,6 @@ class JobMetrics(Collector):
             for name, labels, value in _series(values):
                 by_name[name].add_metric([*key, *labels], value)
         return families
-
-    @staticmethod
-    def _record_assessment(values: JobValues, plan: Plan) -> None:
-        assessment = plan.assessment
-        verdicts = assessment.verdicts if assessment is not None else ()
-        values.scores = {v.rank: v.ratio for v in verdicts if v.ratio is not None}
-        if assessment is None:
-            return
-        if assessment.remedy is not None and not assessment.remedy.dry:
-            slow = next((v for v in verdicts if v.rank == assessment.remedy.rank), None)
-            cause = slow.cause if slow is not None and slow.cause else "unknown"
-            values.remediations[assessment.remedy.kind, cause] += 1
-        if assessment.fresh:
-            values.suppressed.update(verdict.guard for verdict in verdicts if verdict.guard)
 
     @staticmethod
     def _families() -> list[GaugeMetricFamily | CounterMetricFamily]:
@@ -219,28 +185,54 @@ class JobMetrics(Collector):
         ]  # fmt: skip
 
 
-def _shard_counts(desired: int, memory: JobStatus) -> dict[str, int]:
-    if not desired:
-        return {}
-    live = live_shards(memory)
-    return {
-        "desired": desired if memory.active else 0,
-        "live": len(live),
-        "slow": sum(shard.slow for shard in live),
-        "moving": sum(shard.candidate for shard in memory.shards),
-    }
+def _job_series(uid: str, job: BackupSyncJob, memory: JobStatus, observed: Observed) -> Iterator[_Series]:
+    aggregation = job.spec.aggregation
+    counts = (str(aggregation.workers), str(aggregation.backup_workers))
+    yield "job_info", (uid, str(aggregation.mode), *counts, str(job.spec.stragglers.mode)), 1.0
+    pending = collections.Counter(_pending(observed))
+    if memory.quota_wait is not None:  # also between its tries, when nothing is being rejected
+        pending["worker", "room"] = len(memory.members)
+    for labels, count in sorted(pending.items()):
+        yield "job_pending_pods", labels, count
+    if memory.completion_time is not None:
+        yield "job_completion_timestamp_seconds", (), memory.completion_time
+    if aggregation.shard_replicas:
+        live = live_shards(memory)
+        yield "job_shards", ("desired",), aggregation.shard_replicas if memory.active else 0
+        yield "job_shards", ("live",), len(live)
+        yield "job_shards", ("slow",), sum(shard.slow for shard in live)
+        yield "job_shards", ("moving",), sum(shard.candidate for shard in memory.shards)
 
 
-def _stragglers(plan: Plan, observed: Observed | None) -> Iterator[tuple[str, str, str]]:
-    """Yield the rank, node and cause of each worker that is persistently slow."""
+def _straggler_series(job: BackupSyncJob, plan: Plan, observed: Observed, now: float) -> Iterator[_Series]:
     verdicts = plan.assessment.verdicts if plan.assessment is not None else ()
     causes = {verdict.rank: verdict.cause for verdict in verdicts}
-    replicas = observed.replicas if observed is not None else ()
-    nodes = {replica.id: replica.node for replica in replicas}
-    current = {member.rank: member.id for member in plan.status.members if not member.candidate}
-    for rank in straggler_ranks(plan.status):
-        node = nodes.get(current[rank], "") if rank in current else ""
-        yield str(rank), node, causes.get(rank, "")
+    nodes = {replica.id: replica.node for replica in observed.replicas}
+    rank_nodes = {m.rank: nodes.get(m.id, "") for m in plan.status.members if not m.candidate}
+    ranks = straggler_ranks(plan.status)
+    yield "job_stragglers", (), len(ranks)
+    for rank in ranks:
+        yield "straggler_info", (str(rank), rank_nodes.get(rank, ""), causes.get(rank, "")), 1.0
+    rule = applied_rule(plan.status, job.spec.stragglers.mode)
+    if rule is not None and rule.price_seconds is not None:
+        yield "straggler_price_seconds", (), rule.price_seconds
+    if rule is not None and rule.missed_saving_seconds is not None:
+        yield "straggler_missed_saving_seconds", (), rule.missed_saving_seconds
+    yield "straggler_budget_remaining", (), remaining_budget(job.spec.stragglers, plan.status.stragglers, now)
+    for verdict in verdicts:
+        if verdict.ratio is not None:
+            yield "straggler_score", (str(verdict.rank),), verdict.ratio
+
+
+def _time_series(memory: JobStatus, now: float) -> Iterator[_Series]:
+    if (time := job_time(memory, now)) is None:
+        return
+    yield "job_time_seconds", ("training",), time.training_seconds
+    yield "job_time_seconds", ("slow_workers",), time.slow_worker_seconds
+    yield "job_time_seconds", ("restarts",), time.restart_seconds
+    yield "job_hidden_seconds", (), time.hidden_seconds
+    for part, share in time.shares(memory.progress.time_breakdown if memory.progress else None).items():
+        yield "job_time_ratio", (part,), share
 
 
 def _pending(observed: Observed) -> Iterator[tuple[Role, WaitsFor]]:
@@ -253,45 +245,13 @@ def _pending(observed: Observed) -> Iterator[tuple[Role, WaitsFor]]:
 
 
 def _series(values: JobValues) -> Iterator[_Series]:
-    """Yield the metric name, additional labels and value of each series of a job."""
-    if values.info:
-        yield "job_info", values.info, 1.0
     for condition in values.conditions:
         for status in STATUSES:
             yield "job_condition", (condition.type, status), float(condition.status == status)
-    for (role, waits_for), count in sorted(values.pending.items()):
-        yield "job_pending_pods", (role, waits_for), count
-    if values.ended is not None:
-        yield "job_completion_timestamp_seconds", (), values.ended
-    for state, count in values.shards.items():
-        yield "job_shards", (state,), count
-    if values.time is not None:
-        yield "job_time_seconds", ("training",), values.time.training_seconds
-        yield "job_time_seconds", ("slow_workers",), values.time.slow_worker_seconds
-        yield "job_time_seconds", ("restarts",), values.time.restart_seconds
-        yield "job_hidden_seconds", (), values.time.hidden_seconds
-        for part, share in values.time.shares(values.breakdown).items():
-            yield "job_time_ratio", (part,), share
-    yield from _straggler_series(values)
-
-
-def _straggler_series(values: JobValues) -> Iterator[_Series]:
-    yield "job_stragglers", (), len(values.stragglers)
-    for labels in values.stragglers:
-        yield "straggler_info", labels, 1.0
-    if values.rule is not None and values.rule.price_seconds is not None:
-        yield "straggler_price_seconds", (), values.rule.price_seconds
-    if values.rule is not None and values.rule.missed_saving_seconds is not None:
-        yield "straggler_missed_saving_seconds", (), values.rule.missed_saving_seconds
-    yield "straggler_budget_remaining", (), values.budget
-    for rank, score in sorted(values.scores.items()):
-        yield "straggler_score", (str(rank),), score
-    for (action, cause), count in sorted(values.remediations.items()):
-        yield "remediations", (action, cause), count
-    for guard, count in sorted(values.suppressed.items()):
-        yield "remediations_suppressed", (guard,), count
-    for reason, count in sorted(values.errors.items()):
-        yield "metrics_query_errors", (reason,), count
+    yield from values.planned
+    yield from values.times
+    for (name, labels), count in sorted(values.counts.items()):
+        yield name, labels, count
 
 
 class OperatorMetrics:
@@ -306,20 +266,13 @@ class OperatorMetrics:
         self.overlaps = Counter("overlapping_reconciles", text, **ours)
         text = "Requests to the API server, by verb, resource and HTTP status code (none: no response)."
         self.requests = Counter("api_requests", text, ["verb", "resource", "code"], **ours)
-        self.events = Counter(
-            "watch_events",
-            "Number of Kubernetes objects that the operator's watches have received.",
-            ["resource"],
-            **ours,
-        )
+        text = "Number of Kubernetes objects that the operator's watches have received."
+        self.events = Counter("watch_events", text, ["resource"], **ours)
         text = "Unix time at which the operator's watches last received an object, by resource."
         self.last_event = Gauge("watch_last_event_timestamp_seconds", text, ["resource"], **ours)
-        self.query_seconds = Histogram(
-            "backupsync_metrics_query_duration_seconds",
-            "Duration of a Prometheus query, including failed queries.",
-            buckets=_BUCKETS,
-            registry=self.registry,
-        )
+        text = "Duration of a Prometheus query, including failed queries."
+        name = "backupsync_metrics_query_duration_seconds"
+        self.query_seconds = Histogram(name, text, buckets=_BUCKETS, registry=self.registry)
         self.each_job = JobMetrics()
         self.registry.register(self.each_job)
         self.jobs = Gauge("jobs", "Number of jobs by state.", ["state"], **ours)
@@ -367,9 +320,3 @@ class OperatorMetrics:
     def exposition(self) -> bytes:
         """Return all metrics in the Prometheus text format."""
         return generate_latest(self.registry)
-
-    def read(self, name: str, labels: Mapping[str, str] | None = None) -> float:
-        """Sum of the samples of `name` that carry `labels`."""
-        wanted = (labels or {}).items()
-        samples = (sample for family in self.registry.collect() for sample in family.samples)
-        return float(sum(s.value for s in samples if s.name == name and wanted <= s.labels.items()))

@@ -133,12 +133,12 @@ def test_the_status_is_requested_with_the_token() -> None:
 
 def test_the_first_response_enqueues_the_job_and_progress_does_not() -> None:
     async def body(aggregator: Aggregator, pollers: AggregatorPollers) -> None:
-        await until(lambda: pollers.latest(KEY) == STATUS)
+        await until(lambda: pollers.state(KEY).latest == STATUS)
         assert aggregator.wakes == 1
         for iteration in range(8, 12):
             wanted = msgspec.structs.replace(STATUS, iteration=iteration)
             aggregator.body = msgspec.json.encode(wanted)
-            await until(lambda wanted=wanted: pollers.latest(KEY) == wanted)
+            await until(lambda wanted=wanted: pollers.state(KEY).latest == wanted)
         assert aggregator.wakes == 1
         aggregator.body = msgspec.json.encode(msgspec.structs.replace(STATUS, phase="Succeeded"))
         await until(lambda: aggregator.wakes == 2)
@@ -163,9 +163,9 @@ def test_invalid_responses_are_ignored(body_text: bytes) -> None:
     async def body(aggregator: Aggregator, pollers: AggregatorPollers) -> None:
         aggregator.body = body_text
         await aggregator.polls(5)
-        assert (pollers.latest(KEY), aggregator.wakes) == (None, 0)
+        assert (pollers.state(KEY).latest, aggregator.wakes) == (None, 0)
         aggregator.body = msgspec.json.encode(STATUS)
-        await until(lambda: pollers.latest(KEY) == STATUS)
+        await until(lambda: pollers.state(KEY).latest == STATUS)
 
     run(body)
 
@@ -174,7 +174,7 @@ def test_an_unresponsive_aggregator_enqueues_its_job_once_and_again_on_recovery(
     async def body(aggregator: Aggregator, pollers: AggregatorPollers) -> None:
         await until(lambda: aggregator.wakes == 1)
         aggregator.code = 503
-        await until(lambda: pollers.latest(KEY) is None)
+        await until(lambda: pollers.state(KEY).latest is None)
         await aggregator.polls(5)
         assert aggregator.wakes == 2
         aggregator.code = 200
@@ -227,12 +227,12 @@ def test_a_refused_token_is_reported_only_for_the_jobs_own_aggregator() -> None:
         aggregator.body = msgspec.json.encode(msgspec.structs.replace(STATUS, uid="another job's"))
         pollers.send(KEY, desired(5))
         await aggregator.polls(3)
-        assert pollers.token_accepted(KEY) is None
+        assert pollers.state(KEY).token_accepted is None
         aggregator.body = msgspec.json.encode(STATUS)
-        await until(lambda: pollers.token_accepted(KEY) is False)
+        await until(lambda: pollers.state(KEY).token_accepted is False)
         wakes = aggregator.wakes
         aggregator.control_code = 200
-        await until(lambda: pollers.token_accepted(KEY))
+        await until(lambda: pollers.state(KEY).token_accepted)
         assert aggregator.wakes == wakes + 1
 
     run(body)
@@ -240,13 +240,13 @@ def test_a_refused_token_is_reported_only_for_the_jobs_own_aggregator() -> None:
 
 def test_another_epoch_is_another_aggregator() -> None:
     async def body(aggregator: Aggregator, pollers: AggregatorPollers) -> None:
-        await until(lambda: pollers.latest(KEY) is not None)
+        await until(lambda: pollers.state(KEY).latest is not None)
         pollers.watch(KEY, PollTarget("uid-1", 2, "127.0.0.1", TOKEN))
-        assert pollers.latest(KEY) is None
+        assert pollers.state(KEY).latest is None
         await aggregator.polls(3)
-        assert pollers.latest(KEY) is None
+        assert pollers.state(KEY).latest is None
         pollers.drop(KEY)
-        assert pollers.latest(KEY) is None
+        assert pollers.state(KEY).latest is None
 
     run(body)
 
@@ -258,11 +258,11 @@ def test_an_aggregator_is_overdue_while_its_request_hangs_and_recovers(
 
     async def body(aggregator: Aggregator, pollers: AggregatorPollers) -> None:
         pollers.watch(KEY, PollTarget("uid-1", 1, "127.0.0.1", TOKEN, overdue_seconds=0.2))
-        await until(lambda: pollers.latest(KEY) == STATUS and not pollers.overdue(KEY))
+        await until(lambda: pollers.state(KEY).latest == STATUS and not pollers.state(KEY).overdue)
         wakes = aggregator.wakes
         async with aggregator.changed:  # blocks every response
-            await until(lambda: pollers.overdue(KEY))
-            assert (aggregator.wakes > wakes, pollers.latest(KEY)) == (True, STATUS)
-        await until(lambda: not pollers.overdue(KEY))
+            await until(lambda: pollers.state(KEY).overdue)
+            assert (aggregator.wakes > wakes, pollers.state(KEY).latest) == (True, STATUS)
+        await until(lambda: not pollers.state(KEY).overdue)
 
     run(body)

@@ -279,7 +279,7 @@ def test_an_unbound_claim_is_reported_as_safe_to_delete() -> None:
     held["metadata"]["annotations"] = {names.CLASS_ANNOTATION: "typo"}
     found = claim_problem(held, wanted_claim(), "new")  # asks for the cluster's default
     assert found is not None
-    assert mentions(found.message, "no data", f"`kubectl delete pvc {CLAIM} -n default`")
+    assert mentions(str(found), "no data", f"`kubectl delete pvc {CLAIM} -n default`")
 
 
 def test_quantities_are_compared_as_numbers() -> None:

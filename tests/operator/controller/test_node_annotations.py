@@ -126,7 +126,7 @@ def test_an_operator_without_permission_warns_and_continues(run: Callable[..., A
             found_by = {"prometheus_url": prometheus.url, "prometheus_interval_seconds": 1.0}
             first = cluster.start(**found_by)
             await slow_on(cluster, "n1")
-            await cluster.until("told", lambda: suspected_nodes.REASON in str(cluster.api.all("events")))
+            await cluster.until("told", lambda: "NodesNotAnnotated" in str(cluster.api.all("events")))
             await cluster.until("named", lambda: cluster.status().get("slow") == 1)
             await cluster.quiet()
             assert not [w for w in cluster.api.writes if w[:2] == ("PATCH", "nodes")]

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from kubernetes_fakes.fake_api import Object, Refusal
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.operator_metrics import metric_sum
 
 from backupsync.planner.kube import names
 from backupsync_operator.controller import executor
@@ -39,7 +40,7 @@ def test_an_invalid_spec_is_rejected_with_every_reason_until_it_is_edited(
             refusal = cluster.condition("Accepted")
             assert refusal["reason"] == "InvalidSpec"
             await cluster.quiet()
-            reconciles = operator.metrics.read("backupsync_operator_reconcile_seconds_count")
+            reconciles = metric_sum(operator.metrics, "backupsync_operator_reconcile_seconds_count")
             assert (reconciles, cluster.pods()) == (1, set())
             await cluster.api.change(
                 "backupsyncjobs", "digits", {"spec": {"aggregation": {"wire": None}, "checkpoint": None}}
@@ -148,7 +149,7 @@ def test_any_rejected_object_is_reported_and_blocks_pods_until_it_is_accepted(
             await cluster.until("it is reported", lambda: "exceeded quota" in str(cluster.condition("Ready")))
             assert cluster.pods() == set()
             failed = {"outcome": "error"}
-            assert operator.metrics.read("backupsync_operator_reconcile_seconds_count", failed) == 0
+            assert metric_sum(operator.metrics, "backupsync_operator_reconcile_seconds_count", failed) == 0
             cluster.api.refuse = lambda *_: None
             await cluster.until("training", lambda: cluster.state() == "Running")
 

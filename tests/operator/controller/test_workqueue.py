@@ -5,6 +5,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
+from monitoring.operator_metrics import metric_sum
 
 from backupsync_operator.controller.workqueue import ReconcileWorkers, WorkQueue
 from backupsync_operator.k8s.kinds import Key
@@ -163,9 +164,9 @@ def test_a_key_is_never_reconciled_concurrently() -> None:
         await workers.drain(5.0)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        assert metrics.read("backupsync_operator_overlapping_reconciles_total") == 0
-        assert metrics.read("backupsync_operator_reconcile_seconds_count", {"outcome": "bug"}) == 0
-        assert metrics.read("backupsync_operator_reconcile_seconds_count", {"outcome": "ok"}) >= 200
+        assert metric_sum(metrics, "backupsync_operator_overlapping_reconciles_total") == 0
+        assert metric_sum(metrics, "backupsync_operator_reconcile_seconds_count", {"outcome": "bug"}) == 0
+        assert metric_sum(metrics, "backupsync_operator_reconcile_seconds_count", {"outcome": "ok"}) >= 200
 
     run(body)
 
@@ -177,7 +178,7 @@ def test_an_internal_error_causes_a_backoff_and_kills_no_worker(caplog: pytest.L
         async def reconcile(key: Key) -> float | None:
             if (
                 key == A
-                and metrics.read("backupsync_operator_reconcile_seconds_count", {"outcome": "bug"}) < 3
+                and metric_sum(metrics, "backupsync_operator_reconcile_seconds_count", {"outcome": "bug"}) < 3
             ):
                 raise ZeroDivisionError
             if key == A:

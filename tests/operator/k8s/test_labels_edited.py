@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
+from monitoring.operator_metrics import metric_sum
 
 from backupsync.planner.kube import names
 
@@ -27,13 +28,13 @@ def test_a_worker_whose_labels_were_edited_is_the_same_worker(
             before = cluster.pods()
             cluster.kubelet.stopped = True  # the fake kubelet relies on the labels
             await cluster.api.change("pods", "digits-worker-1-1", {"metadata": {"labels": labels}})
-            reconciles = operator.metrics.read(
-                "backupsync_operator_reconcile_seconds_count", {"outcome": "ok"}
+            reconciles = metric_sum(
+                operator.metrics, "backupsync_operator_reconcile_seconds_count", {"outcome": "ok"}
             )
 
             def reconciled() -> bool:
                 name = "backupsync_operator_reconcile_seconds_count"
-                return operator.metrics.read(name, {"outcome": "ok"}) > reconciles
+                return metric_sum(operator.metrics, name, {"outcome": "ok"}) > reconciles
 
             await cluster.until("a reconcile", reconciled)
             assert cluster.pods() == before

@@ -113,7 +113,7 @@ def test_exactly_one_of_many_candidates_becomes_leader() -> None:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         tried = len(server.reads)
         await until(lambda: len(server.reads) >= tried + 5 * len(leases))  # the others keep trying
-        assert sum(one.held for one in leases) == 1
+        assert sum(lease.term > 0 for lease in leases) == 1
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -130,7 +130,7 @@ def test_a_leader_that_finds_another_holder_gives_up(taker: str) -> None:
         await server.change("leases", "backupsync-operator", {"spec": change}, "operators")
         with pytest.raises(LeaseLost, match=f"is now held by {taker}"):
             await first.hold()
-        assert not first.held
+        assert first.term == 0
 
     run(body)
 

@@ -9,6 +9,7 @@ from kubernetes_fakes.fake_api import Object, Refusal
 from kubernetes_fakes.fake_cluster import StubAggregator
 from kubernetes_fakes.operator_cluster import Cluster, forever, job
 from message_facts import mentions
+from monitoring.operator_metrics import metric_sum
 
 from backupsync.planner.kube import names
 from backupsync_operator.k8s.kinds import LOCAL_QUEUES
@@ -176,7 +177,7 @@ def test_a_restarted_operator_leaves_an_admitted_job_alone(run: Callable[..., An
         await cluster.api.gone("leases", "backupsync-operator", "operators")
         async with cluster.operator(kueue=True, identity="operator-b") as operator:
             await cluster.until(
-                "a reconcile", lambda: operator.metrics.read("backupsync_operator_jobs", RUNNING)
+                "a reconcile", lambda: metric_sum(operator.metrics, "backupsync_operator_jobs", RUNNING)
             )
             await cluster.quiet()
         assert cluster.running_pods() == before

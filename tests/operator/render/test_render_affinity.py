@@ -96,12 +96,6 @@ def test_a_malformed_affinity_is_left_to_the_api_server(wrong):
     assert avoid_nodes(wrong, ["n1"]) == avoid_pods(wrong, [{}]) == wrong
 
 
-def test_a_requirement_is_added_to_the_terms_that_exist():
-    once = avoid_nodes(None, ["n1"], required=True)
-    twice = avoid_nodes(once, ["n2"], required=True)
-    assert twice["nodeAffinity"][REQUIRED] == {"nodeSelectorTerms": [{"matchFields": [OFF_N1, OFF_N2]}]}
-
-
 def test_the_input_is_not_modified():
     preference = {"weight": 1, "preference": {"matchExpressions": [ZONE]}}
     given = {"nodeAffinity": {PREFERRED: [preference]}, "podAntiAffinity": {REQUIRED: [{}]}}

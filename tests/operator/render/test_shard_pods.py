@@ -14,6 +14,7 @@ from kubernetes_fakes.pod_rendering import (
     without_launch,
 )
 from message_facts import mentions
+from monitoring.operator_metrics import metric_sum
 from msgspec import structs
 from pydantic import ValidationError
 
@@ -315,7 +316,12 @@ def test_status_and_metrics_show_the_current_attempt_during_a_move():
     metrics = OperatorMetrics()
     metrics.each_job.planned(Key("lab", "digits"), "u-1", job, Plan(actions=(), status=memory), 0.0)
     states = ("desired", "live", "slow", "moving")
-    assert [metrics.read("backupsync_job_shards", {"state": state}) for state in states] == [2, 1, 1, 1]
+    assert [metric_sum(metrics, "backupsync_job_shards", {"state": state}) for state in states] == [
+        2,
+        1,
+        1,
+        1,
+    ]
 
 
 def test_a_shards_state_wakes_the_reconciler_and_its_timing_does_not():

@@ -7,6 +7,7 @@ import aiohttp
 import pytest
 from kubernetes.aio.client import Configuration
 from kubernetes_fakes.fake_api import FakeApi, Refusal
+from monitoring.operator_metrics import metric_sum
 from tenacity import wait_none
 
 from backupsync.errors import BackupSyncError
@@ -14,7 +15,7 @@ from backupsync_operator.k8s.api import Api
 from backupsync_operator.k8s.event_recorder import EventRecorder, event_name
 from backupsync_operator.k8s.kinds import Key
 from backupsync_operator.settings import Settings
-from backupsync_operator.telemetry.health import Health, HttpServer
+from backupsync_operator.telemetry.health import HttpServer
 from backupsync_operator.telemetry.metrics import OperatorMetrics
 
 KEY = Key("default", "digits")
@@ -109,19 +110,19 @@ def test_the_series_of_a_job_vanish_with_it() -> None:
     metrics.state(KEY, "Pending")
     metrics.state(KEY, "Running")
     metrics.state(Key("default", "other"), "Running")
-    assert metrics.read("backupsync_operator_jobs", {"state": "Running"}) == 2
+    assert metric_sum(metrics, "backupsync_operator_jobs", {"state": "Running"}) == 2
     metrics.state(KEY, None)
     metrics.state(KEY, None)
-    assert metrics.read("backupsync_operator_jobs", {"state": "Running"}) == 1
-    assert metrics.read("backupsync_operator_jobs", {"state": "Pending"}) == 0
+    assert metric_sum(metrics, "backupsync_operator_jobs", {"state": "Running"}) == 1
+    assert metric_sum(metrics, "backupsync_operator_jobs", {"state": "Pending"}) == 0
     assert b"digits" not in metrics.exposition()
 
 
 def test_health_endpoints_report_problems_and_metrics_are_served() -> None:
     async def body() -> None:
-        health, problem = Health(), ""
-        health.alive["queue"] = lambda: problem
-        server = HttpServer(health, OperatorMetrics())
+        problem = ""
+        server = HttpServer(OperatorMetrics())
+        server.alive["queue"] = lambda: problem
         await server.start(0)
         async with aiohttp.ClientSession(f"http://127.0.0.1:{server.port}") as session:
             async with session.get("/healthz") as answer:

@@ -4,6 +4,7 @@ from typing import Any, get_args
 
 import pytest
 from kubernetes_fakes.pod_rendering import resource
+from monitoring.operator_metrics import metric_sum
 from msgspec import structs
 
 from backupsync import reasons
@@ -57,7 +58,7 @@ def planned(metrics: OperatorMetrics, assessment: Assessment | None = FOUND, key
 
 
 def read(metrics: OperatorMetrics, name: str, **labels: str) -> float:
-    return metrics.read(name, {"namespace": "lab", "job_name": "digits", **labels})
+    return metric_sum(metrics, name, {"namespace": "lab", "job_name": "digits", **labels})
 
 
 def names(metrics: OperatorMetrics) -> set[str]:

@@ -108,7 +108,7 @@ class Cluster:
         while calm < 20:
             changes = [c for c in self.api.store.since(seen) if c.key[0] != "leases"]
             seen = self.api.store.version
-            busy = any(o.queue.depth + o.queue.processing for o in self._running)
+            busy = any(o.queue.depth + len(o.queue._processing) for o in self._running)
             calm = 0 if busy or changes else calm + 1
             await asyncio.sleep(0.02)
 
