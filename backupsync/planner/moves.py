@@ -11,7 +11,7 @@ from enum import Enum, auto
 from typing import Final, Literal, NamedTuple
 
 from backupsync.planner.rejections import QuotaRefusal
-from backupsync.spec.stragglers import CooldownSpec, StragglerSpec
+from backupsync.spec.stragglers import StragglerSpec
 
 RUNNING_FACTOR: Final = 2.0
 """A new pod may take this many times the workers' start, because its node has none of their caches."""
@@ -264,11 +264,9 @@ def budget_refusal(
         return BudgetRefusal("perRank", len(own_moves))
     if job_moves >= spec.budget.per_job:
         return BudgetRefusal("perJob", job_moves)
-    if own_moves and now < (until := max(own_moves) + cooldown_after(spec.cooldown, len(own_moves))):
-        return BudgetRefusal("cooldown", len(own_moves), until)
+    if own_moves:
+        cooldown = spec.cooldown
+        seconds = min(cooldown.maximum_seconds, cooldown.seconds * cooldown.factor ** (len(own_moves) - 1))
+        if now < (until := max(own_moves) + seconds):
+            return BudgetRefusal("cooldown", len(own_moves), until)
     return None
-
-
-def cooldown_after(cooldown: CooldownSpec, steps: int) -> float:
-    """Return the cooldown of a rank that has had `steps` remediations within the budget period."""
-    return min(cooldown.maximum_seconds, cooldown.seconds * cooldown.factor ** (steps - 1))

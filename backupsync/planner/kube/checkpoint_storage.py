@@ -4,7 +4,7 @@ In a DDP job, that place is the workers' working directory.
 """
 
 import posixpath
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
 from backupsync.planner.kube.names import (
@@ -17,6 +17,7 @@ from backupsync.planner.kube.template_validation import container_of, pod_spec_o
 from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.runtime.working_directory import OWN_DIRECTORY
 from backupsync.spec import BackupSyncJob
+from backupsync.spec.pods import value_at
 from backupsync.spec.quantities import parse_quantity
 from backupsync.spec.store_urls import is_store_url, store_url_problem
 
@@ -107,8 +108,7 @@ def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
 def can_share(job: BackupSyncJob, place: CheckpointLocation, role: Role) -> bool:
     """Whether the pods of `role` can write to the checkpoint location `place`, whichever node they are on."""
     if place.kind == "Claim":
-        claim = (job.spec.claim_template or {}).get("spec") or {}
-        modes = claim.get("accessModes")
+        modes = value_at(job.spec.claim_template, "spec", "accessModes")
         return isinstance(modes, list) and "ReadWriteMany" in modes
     if place.kind == "Template" and place.durable:
         return _mount_of(job, place.directory, role) not in (None, *_ephemeral_volumes(job, role))
@@ -134,16 +134,11 @@ def aggregator_storage(job: BackupSyncJob) -> SharedStorage:
     return SharedStorage(any(kind in volume for kind in _NETWORK_FILE_SYSTEMS), claim)
 
 
-def shards_can_write(job: BackupSyncJob, place: CheckpointLocation) -> bool:
-    """Whether each shard can write its own file of a checkpoint to `place`, from any node."""
-    return _writer(job) == "aggregator" and can_share(job, place, "shard")
-
-
 def writes_checkpoints(job: BackupSyncJob, role: Role) -> bool:
     """Whether the pods of `role` write to the job's checkpoint storage, if only their own files."""
     place = checkpoint_location(job, "")
-    if role == "shard":
-        return shards_can_write(job, place)
+    if role == "shard":  # each writes its own file of a checkpoint
+        return not job.spec.is_ddp and can_share(job, place, "shard")
     return role == place.role or (role == "aggregator" and aggregator_location(job, "").durable)
 
 
@@ -153,8 +148,7 @@ def _writer(job: BackupSyncJob) -> Role:
 
 def requested_size(claim: Mapping[str, Any]) -> str:
     """Return the storage that a PVC or a PVC template requests, as a quantity such as `10Gi`."""
-    resources = (claim.get("spec") or {}).get("resources") or {}
-    return str((resources.get("requests") or {}).get("storage") or "0")
+    return str(value_at(claim, "spec", "resources", "requests", "storage") or "0")
 
 
 def size_of(claim: Mapping[str, Any]) -> str:
@@ -165,15 +159,13 @@ def size_of(claim: Mapping[str, Any]) -> str:
 
 def run_uid(resource: Mapping[str, Any]) -> str:
     """Return the UID under which a job's checkpoints are stored. A restored job keeps its original one."""
-    memory = (resource.get("status") or {}).get("memory")
-    origin = memory.get("origin") if isinstance(memory, Mapping) else None
+    origin = value_at(resource, "status", "memory", "origin")
     return str(origin or resource["metadata"].get("uid", ""))
 
 
 def resume_uid(resource: Mapping[str, Any]) -> str:
     """Return the UID that a new job must give in `checkpoint.resumeFrom` to continue the job `resource`."""
-    checkpoint = (resource.get("spec") or {}).get("checkpoint") or {}
-    return str(checkpoint.get("resumeFrom") or run_uid(resource))
+    return str(value_at(resource, "spec", "checkpoint", "resumeFrom") or run_uid(resource))
 
 
 def resume_problem(job: BackupSyncJob) -> str | None:
@@ -310,20 +302,14 @@ def _join(*parts: str) -> str:
 
 def _mount_of(job: BackupSyncJob, path: str, role: Role = "aggregator") -> str | None:
     """Return the name of the volume that holds `path` in a role's main container; None if there is none."""
-    return _deepest(container_of(job, role).get("volumeMounts") or (), posixpath.normpath(path))
-
-
-def _deepest(mounts: Iterable[dict[str, Any]], path: str) -> str | None:
-    """Return the name of the volume mount with the longest path that contains `path`; None if none does."""
+    path = posixpath.normpath(path)
     containing = []
-    for mount in mounts:
+    for mount in container_of(job, role).get("volumeMounts") or ():
         mount_path = posixpath.normpath(str(mount.get("mountPath")))
         if path == mount_path or path.startswith(mount_path.rstrip("/") + "/"):
             containing.append((len(mount_path), str(mount.get("name"))))
-    if not containing:
-        return None
-    _, name = max(containing)
-    return name
+    _, deepest = max(containing, default=(0, None))
+    return deepest
 
 
 def _ephemeral_volumes(job: BackupSyncJob, role: Role = "aggregator") -> set[str]:

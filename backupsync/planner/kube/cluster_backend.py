@@ -35,13 +35,15 @@ def cluster_backend(
     volume_size: str = VOLUME_SIZE,
 ) -> Backend:
     """Return the backend of a job whose templates are well-formed; by default, as the chart installs it."""
+    # The manifest may say where the results go, even if that is an emptyDir.
+    has_place = _script_has_claim(job) or checkpoint_location(job, "").kind != "Scratch"
     return Backend(
         is_cluster=True,
         has_prometheus=has_prometheus,
         is_queued=is_queued,
         suits_shards=_suits_shards(job),
         keeps_checkpoints=_keeps_checkpoints,
-        volume_size="" if _has_place_for_results(job) else volume_size,
+        volume_size="" if has_place else volume_size,
         problems=storage_problems,
     )
 
@@ -74,11 +76,6 @@ def _sets_resources(job: BackupSyncJob, role: Role) -> bool:
 
 def _sets_placement(job: BackupSyncJob, role: Role) -> bool:
     return any(pod_spec_of(job, role).get(field) for field in _PLACEMENT_FIELDS)
-
-
-def _has_place_for_results(job: BackupSyncJob) -> bool:
-    """Whether the manifest says where the job's results go, even if that is an emptyDir."""
-    return _script_has_claim(job) or checkpoint_location(job, "").kind != "Scratch"
 
 
 def _keeps_checkpoints(job: BackupSyncJob) -> bool:

@@ -6,7 +6,7 @@ The operator stores it in the BackupSyncJob. The client derives it for a local j
 import math
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 from msgspec import Struct, structs, to_builtins
 
@@ -184,16 +184,10 @@ def _is_current(memory: JobStatus) -> bool:
     return memory.active and progress is not None and progress.epoch == memory.aggregator.attempt
 
 
-def _live(memory: JobStatus) -> int:
-    if memory.progress is None or not _is_current(memory):
-        return 0
-    return memory.progress.live_workers
-
-
 def _workers(memory: JobStatus, view: JobObservation) -> dict[str, Any]:
     pods = [r for r in view.replicas if r.id.role == "worker"]
     succeeded = sum(r.phase == "Exited" and r.exit_code == 0 for r in pods)
-    last_reported = _live(memory)
+    last_reported = memory.progress.live_workers if memory.progress and _is_current(memory) else 0
     live = live_workers_if_known(last_reported, memory.conditions)
     workers = Workers(
         desired=sum(not m.candidate for m in memory.members),
@@ -222,11 +216,8 @@ def _aggregator(memory: JobStatus, view: JobObservation) -> dict[str, Any]:
 def _ranks(memory: JobStatus, view: JobObservation) -> list[dict[str, Any]]:
     total = view.job.spec.aggregation.total
     verdicts = {v.rank: v for v in view.verdicts}
-    histories = (history for history in memory.ranks if history.rank < total)
-    return [
-        _with_verdict(memory, _rank(memory, view, history), verdicts.get(history.rank))
-        for history in histories
-    ]
+    members = (_rank(memory, view, history) for history in memory.ranks if history.rank < total)
+    return [_with_verdict(memory, member, verdicts.get(member.rank)) for member in members]
 
 
 def _lost_seconds(memory: JobStatus, verdict: WorkerHealth) -> float | None:
@@ -234,9 +225,7 @@ def _lost_seconds(memory: JobStatus, verdict: WorkerHealth) -> float | None:
     if verdict.lost_seconds is not None:
         return round(verdict.lost_seconds, 1)
     breakdown = memory.progress.time_breakdown if memory.progress is not None else None
-    if breakdown is None:
-        return None
-    for worker in breakdown.slow_workers:
+    for worker in breakdown.slow_workers if breakdown is not None else ():
         if (worker.rank, worker.attempt) == (verdict.rank, verdict.attempt):
             return worker.lost_seconds
     return None
@@ -260,9 +249,8 @@ def _with_verdict(memory: JobStatus, member: Member, verdict: WorkerHealth | Non
 
 def _rank(memory: JobStatus, view: JobObservation, history: RankHistory) -> Member:
     rank = history.rank
-    attempt = next(
-        (m.attempt for m in memory.members if m.rank == rank and not m.candidate), history.attempts
-    )
+    attempts = (m.attempt for m in memory.members if m.rank == rank and not m.candidate)
+    attempt = next(attempts, history.attempts)
     reported = memory.progress.members if memory.progress is not None else ()
     metrics = next((m for m in reported if m.rank == rank and m.attempt == attempt), WorkerMetrics(rank=rank))
     pod = ReplicaId("worker", rank, history.pod_attempt or attempt)
@@ -278,9 +266,8 @@ def _rank(memory: JobStatus, view: JobObservation, history: RankHistory) -> Memb
 
 def _shards(memory: JobStatus, view: JobObservation) -> list[dict[str, Any]]:
     total = len({shard.index for shard in memory.shards}) or view.job.spec.aggregation.shard_replicas
-    return [
-        _stored(_shard(memory, view, history)) for history in memory.shard_histories if history.rank < total
-    ]
+    histories = (history for history in memory.shard_histories if history.rank < total)
+    return [_stored(_shard(memory, view, history)) for history in histories]
 
 
 def _shard(memory: JobStatus, view: JobObservation, history: RankHistory) -> Shard:
@@ -372,10 +359,8 @@ def remaining_seconds(memory: JobStatus) -> float | None:
 def _stored(fields: Struct, **overrides: object) -> dict[str, Any]:
     """Convert a section of `status` to JSON data, without values that are unset, empty or not finite."""
     data = to_builtins(fields) | overrides
-    stored: dict[str, Any] = finite(
-        {key: value for key, value in data.items() if value not in (None, "", {})}
-    )
-    return stored
+    present = {key: value for key, value in data.items() if value not in (None, "", {})}
+    return cast("dict[str, Any]", finite(present))
 
 
 def finite(value: Any) -> Any:

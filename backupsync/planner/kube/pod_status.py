@@ -14,8 +14,6 @@ Status = Mapping[str, Any]
 
 STARTING: Final = ("", "ContainerCreating", "PodInitializing")
 """Waiting reasons that are part of every normal start."""
-INITIALIZING: Final = reasons.INITIALIZING
-"""The reason that BackupSync reports for a pod whose init container is still running."""
 _INVALID_MANIFEST: Final = re.compile(r"validation errors? for BackupSyncJob$", re.MULTILINE)
 _UNKNOWN_FIELD: Final = re.compile(r"^(spec\.\S+)\n +Extra inputs are not permitted", re.MULTILINE)
 _NO_WORKER: Final = {
@@ -132,18 +130,16 @@ def waiting_reason(status: Status, name: str) -> WaitingReason | None:
     label = f"init container {newest.get('name')}"
     if (failed := _failed(newest)) is not None:
         restarts = newest.get("restartCount") and status.get("phase") != "Failed"  # a native sidecar
-        return failed._replace(
-            reason=reasons.CRASH_LOOP_BACK_OFF if restarts else failed.reason, container=label
-        )
+        reason = reasons.CRASH_LOOP_BACK_OFF if restarts else failed.reason
+        return WaitingReason(reason, failed.message, label)
     # A running, ready init container is a native sidecar, so the pod is waiting for something else.
     initialized = condition(status, "Initialized").get("status") == "True"
     if "running" in (newest.get("state") or {}) and not newest.get("ready") and not initialized:
         if last := _last_exit(newest):  # running briefly between two crashes
             return WaitingReason(reasons.CRASH_LOOP_BACK_OFF, _describe_exit(last), label)
         probed = newest.get("started") is False
-        return WaitingReason(
-            INITIALIZING, "its startup probe has not passed" if probed else "it is still running", label
-        )
+        message = "its startup probe has not passed" if probed else "it is still running"
+        return WaitingReason(reasons.INITIALIZING, message, label)
     return None
 
 
@@ -167,11 +163,9 @@ def _waiting(container: Status) -> WaitingReason | None:
 
 def _failed(container: Status) -> WaitingReason | None:
     ended = state(container, "terminated")
-    return (
-        WaitingReason(str(ended.get("reason") or "Error"), _describe_exit(ended))
-        if ended.get("exitCode")
-        else None
-    )
+    if not ended.get("exitCode"):
+        return None
+    return WaitingReason(str(ended.get("reason") or "Error"), _describe_exit(ended))
 
 
 def _describe_exit(terminated: Status) -> str:

@@ -173,7 +173,8 @@ def _record_last_progress(draft: PlanBuilder) -> None:
 
 def _record_seen_replicas(draft: PlanBuilder) -> None:
     """Record which replicas have existed or joined, to tell one that has disappeared from a new one."""
-    joined = _joined_workers(draft)
+    reported = () if draft.status.progress is None else draft.status.progress.members
+    joined = {ReplicaId("worker", m.rank, m.attempt): m.start for m in reported}
     seen = {*draft.replicas, *joined}  # running now, or listed in the aggregator's last status
     members = tuple(
         structs.replace(
@@ -197,13 +198,6 @@ def _record_seen_replicas(draft: PlanBuilder) -> None:
     draft.update(members=members, shards=shards)
     if draft.has_responded or draft.aggregator_id in draft.replicas:
         draft.update_aggregator(seen=True)
-
-
-def _joined_workers(draft: PlanBuilder) -> dict[ReplicaId, int]:
-    """Return the workers in the aggregator's last status, each with its number of in-place restarts."""
-    progress = draft.status.progress
-    members = () if progress is None else progress.members
-    return {ReplicaId("worker", m.rank, m.attempt): m.start for m in members}
 
 
 def _status_to_store(draft: PlanBuilder, agg: AggregatorStatus) -> AggregatorStatus:

@@ -43,7 +43,11 @@ from backupsync.planner.stragglers.remediation import (
     threshold_candidates,
     update_breaker,
 )
-from backupsync.planner.stragglers.remediation_history import check_outcome, with_suspicions, without_expired
+from backupsync.planner.stragglers.remediation_history import (
+    check_outcome,
+    recent_remediations,
+    with_suspicions,
+)
 from backupsync.planner.stragglers.samples import Samples
 from backupsync.planner.stragglers.surges import Outcome
 from backupsync.planner.stragglers.types import (
@@ -115,7 +119,7 @@ def _take_window(
     if is_new_window:
         history, why_breaker_opens = update_breaker(spec, job, samples, window, history)
         history = count_window(spec, job, window, readings, history)
-        history = without_expired(spec, history, now)
+        history = structs.replace(history, steps=tuple(recent_remediations(spec, history, now)))
     ctx = Context(
         spec=spec,
         job=job,
@@ -210,10 +214,10 @@ def _records_by_rank(history: StragglerHistory) -> dict[int, RankRecord]:
 def _one_time_events(ctx: Context, history: StragglerHistory) -> tuple[StragglerHistory, list[Event]]:
     """Return the once-per-job events that are due, with the history that records them."""
     events = []
-    for key, event in job_events(ctx.spec, ctx.job, history, ctx.windows_left):
-        if key not in history.told:
+    for event in _job_events(ctx.spec, ctx.job, history, ctx.windows_left):
+        if event.reason not in history.told:
             events.append(event)
-            history = structs.replace(history, told=(*history.told, key))
+            history = structs.replace(history, told=(*history.told, event.reason))
     return history, events
 
 
@@ -226,9 +230,8 @@ def _present_condition(history: StragglerHistory, verdicts: Mapping[int, WorkerH
             message += f"; a replacement waits for {waits_for}"
         return condition(status="True", reason=reasons.STRAGGLERS_NAMED, message=message)
     if any(verdict.ratio is not None or verdict.state == "Healthy" for verdict in verdicts.values()):
-        return condition(
-            status="False", reason=reasons.NO_STRAGGLERS, message="no worker is persistently slow"
-        )
+        message = "no worker is persistently slow"
+        return condition(status="False", reason=reasons.NO_STRAGGLERS, message=message)
     message = "no worker can be checked for slowness at the moment"
     return condition(status="Unknown", reason=reasons.NOT_JUDGED, message=message)
 
@@ -294,10 +297,10 @@ def breaker_events(before: StragglerHistory, after: StragglerHistory, why: str) 
         yield Event(kind="Normal", reason=reasons.STRAGGLERS_JOB_WIDE, message=message)
 
 
-def job_events(
+def _job_events(
     spec: StragglerSpec, job: JobView, history: StragglerHistory, windows_left: float | None
-) -> Iterator[tuple[str, Event]]:
-    """Yield, each with a key, the events that the job is too short or that its workers compete for CPU."""
+) -> Iterator[Event]:
+    """Yield the events that the job is too short or that its workers compete for CPU."""
     needed = windows_needed(spec, job.backups)
     is_short = windows_left is not None and history.windows + windows_left < needed
     if is_short and job.rule is StragglerRule.THRESHOLD:
@@ -306,12 +309,10 @@ def job_events(
             f"metrics windows, but detecting a straggler takes {needed}; shorten stragglers.window (the "
             "period over which workers are compared)"
         )
-        event = Event(kind="Normal", reason=reasons.TOO_SHORT_TO_JUDGE, message=message)
-        yield event.reason, event
-    if job.starving and spec.mode is not StragglerMode.OBSERVE:
+        yield Event(kind="Normal", reason=reasons.TOO_SHORT_TO_JUDGE, message=message)
+    if job.oversubscribed and spec.mode is not StragglerMode.OBSERVE:
         message = (
             "the workers on this machine compete for CPU, so slow workers are reported but not restarted "
             "or replaced; run fewer workers, or give them fewer threads"
         )
-        event = Event(kind="Warning", reason=reasons.CPU_OVERSUBSCRIBED, message=message)
-        yield event.reason, event
+        yield Event(kind="Warning", reason=reasons.CPU_OVERSUBSCRIBED, message=message)

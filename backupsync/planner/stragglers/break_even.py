@@ -28,8 +28,6 @@ bad luck, and a useless try then adds only a sixteenth to the lost time.
 """
 RETRY_GROWTH: Final = 4.0
 """That multiple grows by this with each further try, so a worker that is slow everywhere moves seldom."""
-_PROCESS_CAUSES: Final = frozenset({"throttling"})
-"""All workers have the same CPU limit, so one that alone reaches it runs something else in its container."""
 
 
 def move_price(configured_seconds: float | None, start_seconds: float, useless_moves: int) -> float:
@@ -75,11 +73,6 @@ def missed_saving(job: JobView, workers: Sequence[SlowWorker], price: float) -> 
         unavoidable = max(PRICE_MULTIPLE * price, before_lasting) + while_starting + price
         saving += max(0.0, sum(worker.lost_seconds for worker in group) - unavoidable)
     return saving
-
-
-def points_to_process(cause: str, record: RankRecord) -> bool:
-    """Whether a restart is likely to help: the cause lies in the process, which was fast earlier."""
-    return cause in _PROCESS_CAUSES and record.was_fast
 
 
 def replaced_together(job: JobView, workers: Sequence[SlowWorker]) -> list[Sequence[SlowWorker]]:

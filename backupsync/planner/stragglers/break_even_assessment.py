@@ -197,4 +197,5 @@ def _restarts_first(records: BreakEvenRecords, verdict: WorkerHealth) -> bool:
     record = records.ranks[verdict.rank]
     slow_count = max(1, len(records.slow_workers))  # only the thresholds may have found this one
     is_covered = not record.urgent and slow_count <= records.context.job.backups
-    return is_covered and break_even.points_to_process(verdict.cause, record)
+    # All workers have the same CPU limit, so one that alone reaches it runs something else in its container.
+    return is_covered and verdict.cause == "throttling" and record.was_fast

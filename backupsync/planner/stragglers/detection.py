@@ -26,8 +26,7 @@ class Reading(Struct, frozen=True, kw_only=True):
     """The worker's restarts in place, by the status or the metrics, whichever has more."""
     sample: WorkerSample | None = None
     """None if the worker did not take part in the window."""
-    gap: str = ""
-    """Why the worker's speed is unknown in this metrics window, in words; empty if it is known."""
+    why_unmeasured: str = ""
 
     def is_process_of(self, record: RankRecord) -> bool:
         """Whether the worker has been neither replaced nor restarted since `record`."""
@@ -53,19 +52,19 @@ def _reading(
     spec: StragglerSpec, member: MemberView, sample: WorkerSample | None, latest_window_id: int
 ) -> Reading:
     if sample is None:
-        return Reading(member=member, start=member.start, gap="it has no metrics")
+        return Reading(member=member, start=member.start, why_unmeasured="it has no metrics")
     if sample.start < member.start:
-        return Reading(member=member, start=member.start, gap="its metrics are from before its restart")
+        why = "its metrics are from before its restart"
+        return Reading(member=member, start=member.start, why_unmeasured=why)
     if sample.window_id != latest_window_id:
-        gap = (
-            f"its latest metrics are from window {sample.window_id}, but the current metrics window is "
-            f"{latest_window_id}"
-        )
-        return Reading(member=member, start=sample.start, gap=gap)
-    return Reading(member=member, start=sample.start, sample=sample, gap=_gap(spec, member, sample))
+        current = f"the current metrics window is {latest_window_id}"
+        why = f"its latest metrics are from window {sample.window_id}, but {current}"
+        return Reading(member=member, start=sample.start, why_unmeasured=why)
+    why = _why_unmeasured(spec, member, sample)
+    return Reading(member=member, start=sample.start, sample=sample, why_unmeasured=why)
 
 
-def _gap(spec: StragglerSpec, member: MemberView, sample: WorkerSample) -> str:
+def _why_unmeasured(spec: StragglerSpec, member: MemberView, sample: WorkerSample) -> str:
     if not member.ready:
         return member.why_not_ready
     if sample.samples < 1 or not (math.isfinite(sample.busy_p50) and sample.busy_p50 > 0):
@@ -141,7 +140,7 @@ def measure_window(
     measured = {
         reading.member.rank: reading
         for reading in readings
-        if not reading.gap
+        if not reading.why_unmeasured
         and reading.sample is not None
         and is_warm(spec, reading, records.get(reading.member.rank))
     }
@@ -312,7 +311,7 @@ def count_window(
 
 def all_slow(job: JobView, history: StragglerHistory) -> bool:
     """Whether the whole job is slow, so that a straggler can match its peers without having recovered."""
-    return job.starving or history.breaker_open
+    return job.oversubscribed or history.breaker_open
 
 
 def is_inconclusive(measure: Measurement, record: RankRecord) -> bool:

@@ -49,11 +49,6 @@ class Context(Struct, frozen=True, kw_only=True):
     lost_seconds: Mapping[int, float] = {}
     """Under the rule BreakEven, each slow worker's lost time with those that would be replaced with it."""
 
-    @property
-    def ends_soon(self) -> bool:
-        """Whether training ends before a restarted or replaced worker would have warmed up."""
-        return self.windows_left is not None and self.windows_left < self.spec.warm_up_windows
-
     def measure(self, rank: int) -> Measurement | None:
         """Return how a rank's step time compares with its peers', or None if it cannot be compared."""
         return self.window.measures.get(rank)
@@ -100,7 +95,7 @@ def _diagnose_unmeasured(ctx: Context, reading: Reading, record: RankRecord | No
         state="Uncertain",
         streak=record.streak if record else 0,
         patience=ctx.window.patience,
-        reason=reading.gap,
+        reason=reading.why_unmeasured,
     )
     if not is_warm(spec, reading, record):
         completed = min(record.warm, spec.warm_up_windows) if record and reading.is_process_of(record) else 0
@@ -108,11 +103,11 @@ def _diagnose_unmeasured(ctx: Context, reading: Reading, record: RankRecord | No
             f"it is still warming up ({completed} of {spec.warm_up_windows} metrics windows have passed "
             "since it started)"
         )
-        if reading.gap and reading.sample is None:
-            text += f", and {reading.gap}"
+        if reading.why_unmeasured and reading.sample is None:
+            text += f", and {reading.why_unmeasured}"
         guard = "WarmUp"
         verdict = structs.replace(base, state="WarmingUp", reason=text)
-    elif reading.gap:
+    elif reading.why_unmeasured:
         guard = "NoFigures"
         verdict = base
     else:

@@ -18,7 +18,6 @@ from backupsync.planner.stragglers.remediation_history import (
     budget_used,
     follows_others,
     recent_remediations,
-    surge_replica,
     with_record,
 )
 from backupsync.planner.stragglers.samples import Samples
@@ -86,42 +85,26 @@ def rank_guard(ctx: Context, history: StragglerHistory, rank: int) -> GuardRefus
     return next(_rank_guards(ctx, history, rank), None)
 
 
-def first_guard(ctx: Context, history: StragglerHistory, rank: int) -> GuardRefusal | None:
-    """Return the first reason why a straggler may not be restarted or replaced now, or None."""
-    refusals = chain(
-        _job_guards(ctx, history),
-        _room_guards(history, ctx.now),
-        _concurrency_guards(ctx.job, history, rank),
-        _rank_guards(ctx, history, rank),
-    )
-    return next(refusals, None)
-
-
 def _job_guards(ctx: Context, history: StragglerHistory) -> Iterator[GuardRefusal]:
     job = ctx.job
     if ctx.spec.mode is StragglerMode.OBSERVE:
-        yield GuardRefusal(
-            "Observe", "no action is taken because stragglers.mode is Observe rather than Enforce"
-        )
+        yield _no_action("Observe", "because stragglers.mode is Observe rather than Enforce")
     if job.no_restart:
         extent = "all workers would have to restart, and " if job.restarts_all else ""
-        yield GuardRefusal("NoRestart", f"no action is taken because {extent}{job.no_restart}")
+        yield _no_action("NoRestart", f"because {extent}{job.no_restart}")
     if job.paused:
-        yield GuardRefusal(
-            "Paused", "no action is taken because an annotation on the job pauses restarts and replacements"
-        )
+        yield _no_action("Paused", "because an annotation on the job pauses restarts and replacements")
     if job.progress_phase != "Training":
-        yield GuardRefusal(
-            "Phase", f"no action is taken while the job is in phase {job.progress_phase or 'unknown'}"
-        )
-    if job.starving:
-        yield GuardRefusal(
-            "CPUOversubscribed",
-            "no action is taken because the workers on this machine compete for CPU, which distorts their "
-            "timings",
-        )
+        yield _no_action("Phase", f"while the job is in phase {job.progress_phase or 'unknown'}")
+    if job.oversubscribed:
+        why = "because the workers on this machine compete for CPU, which distorts their timings"
+        yield _no_action("CPUOversubscribed", why)
     if history.breaker_open:
-        yield GuardRefusal("CircuitBreaker", "no action is taken because the whole job is slow")
+        yield _no_action("CircuitBreaker", "because the whole job is slow")
+
+
+def _no_action(guard: str, why: str) -> GuardRefusal:
+    return GuardRefusal(guard, f"no action is taken {why}")
 
 
 def _room_guards(history: StragglerHistory, now: float) -> Iterator[GuardRefusal]:
@@ -133,15 +116,15 @@ def _room_guards(history: StragglerHistory, now: float) -> Iterator[GuardRefusal
 
 
 def _concurrency_guards(job: JobView, history: StragglerHistory, rank: int) -> Iterator[GuardRefusal]:
-    replica = surge_replica(job)
+    replica = next((member for member in job.members if member.candidate), None)  # of any kind of move
     under_way = history.under_way
     if under_way is not None:
         whose = "its" if rank in under_way.attempts else f"worker {under_way.rank}'s"
         what = "restart" if under_way.kind == "Restart" else "replacement"
-        yield GuardRefusal("OneAtATime", f"no action is taken while {whose} {what} is in progress")
+        yield _no_action("OneAtATime", f"while {whose} {what} is in progress")
     elif replica is not None:
         whose = "its" if replica.rank == rank else f"worker {replica.rank}'s"
-        yield GuardRefusal("OneAtATime", f"no action is taken until {whose} replacement has taken over")
+        yield _no_action("OneAtATime", f"until {whose} replacement has taken over")
 
 
 def _useless_move_guards(ctx: Context, record: RankRecord) -> Iterator[GuardRefusal]:
@@ -247,18 +230,12 @@ def _job_wide_slowdown(
     spec: StragglerSpec, samples: Samples, window: WindowView, history: StragglerHistory
 ) -> str:
     usual_seconds = history.baseline
-    is_comparable = (
-        window.measures
-        and history.baseline_windows >= MIN_BASELINE_WINDOWS
-        and _is_time(samples.iteration_p50)
-    )
-    if window.slow or not is_comparable or samples.iteration_p50 <= spec.breaker.slowdown * usual_seconds:
+    if window.slow or not window.measures or history.baseline_windows < MIN_BASELINE_WINDOWS:
         return ""
-    slowdown = samples.iteration_p50 / usual_seconds
-    return (
-        f"iterations take {slowdown:.1f} times the usual {usual_seconds:.3g} s, and no single worker stands "
-        "out"
-    )
+    if not _is_time(samples.iteration_p50) or samples.iteration_p50 <= spec.breaker.slowdown * usual_seconds:
+        return ""
+    slowdown = f"{samples.iteration_p50 / usual_seconds:.1f} times the usual {usual_seconds:.3g} s"
+    return f"iterations take {slowdown}, and no single worker stands out"
 
 
 def _update_baseline(
@@ -302,14 +279,7 @@ class RuleResult(Struct, frozen=True, kw_only=True):
 def decide(
     ctx: Context, candidates: Sequence[Candidate], history: StragglerHistory, *, may_act: bool
 ) -> Decision:
-    """Choose a remediation if `may_act` is set, and say why the other stragglers stay."""
-    if may_act:
-        return choose_remediation(ctx, candidates, history)
-    return Decision(history=history, refusals=blocked_ranks(ctx, candidates, history))
-
-
-def choose_remediation(ctx: Context, candidates: Sequence[Candidate], history: StragglerHistory) -> Decision:
-    """Choose a restart or replacement for the first of these stragglers that nothing blocks."""
+    """If `may_act` is set, choose a remediation for the first straggler that nothing blocks."""
     refusals: dict[int, GuardRefusal] = {}
     notices: list[Event] = []
     remedy: Remediation | None = None
@@ -318,12 +288,13 @@ def choose_remediation(ctx: Context, candidates: Sequence[Candidate], history: S
             continue
         refusal = _blocking_guard(ctx, history, candidate)
         if refusal is None and remedy is not None:  # DryRun has nothing in progress, but still takes turns
-            refusal = GuardRefusal(
-                "OneAtATime",
-                f"no action is taken yet, because worker {remedy.rank} is restarted or replaced first",
-            )
+            reason = f"no action is taken yet, because worker {remedy.rank} is restarted or replaced first"
+            refusal = GuardRefusal("OneAtATime", reason)
         if refusal is not None:
             refusals[candidate.rank] = refusal
+        if not may_act:
+            continue
+        if refusal is not None:
             if event := _refusal_event(ctx, history, candidate, refusal):
                 notices.append(event)
                 history = _mark_reported(history, candidate.rank, event.reason)
@@ -345,23 +316,17 @@ def _refusal_event(
     if refusal.guard != "Observe" or not candidate.facts or _was_reported(history, rank, _OBSERVED):
         return None
     enforcing = structs.replace(ctx, spec=ctx.spec.model_copy(update={"mode": StragglerMode.ENFORCE}))
-    return None if _blocking_guard(enforcing, history, candidate) else _observed_event(candidate)
-
-
-def blocked_ranks(
-    ctx: Context, candidates: Sequence[Candidate], history: StragglerHistory
-) -> Mapping[int, GuardRefusal]:
-    """Return by rank what keeps each of these stragglers from being restarted or replaced now."""
-    guards = ((candidate.rank, _blocking_guard(ctx, history, candidate)) for candidate in candidates)
-    return {rank: refusal for rank, refusal in guards if refusal is not None}
+    if _blocking_guard(enforcing, history, candidate):
+        return None
+    saving = f"save about {candidate.loss_rate:.0%} of the job's time from here on"
+    message = f"{candidate.facts}, so mode Enforce would replace it now, and {saving}"
+    return Event(kind="Normal", reason=_OBSERVED, message=message)
 
 
 def threshold_candidates(ctx: Context, verdicts: Mapping[int, WorkerHealth]) -> list[Candidate]:
     """Return the stragglers to restart or replace under the threshold rule, slowest first."""
     stragglers = [reading for reading in ctx.readings if ctx.is_straggler(reading.member.rank)]
-    stragglers.sort(
-        key=lambda reading: (-ctx.window.measures[reading.member.rank].ratio, reading.member.rank)
-    )
+    stragglers.sort(key=lambda slow: (-ctx.window.measures[slow.member.rank].ratio, slow.member.rank))
     return [
         Candidate(
             reading=reading,
@@ -375,20 +340,23 @@ def threshold_candidates(ctx: Context, verdicts: Mapping[int, WorkerHealth]) -> 
 
 def _warm_up_guard(ctx: Context) -> GuardRefusal | None:
     """Refuse a remediation if training ends before a new process would have warmed up."""
-    if not ctx.ends_soon:
+    windows = ctx.windows_left
+    if windows is None or windows >= ctx.spec.warm_up_windows:
         return None
-    return GuardRefusal(
-        "EndsSoon",
-        f"no action is taken because training ends too soon (in about {ctx.windows_left:.1f} metrics "
-        "windows)",
-    )
+    return _no_action("EndsSoon", f"because training ends too soon (in about {windows:.1f} metrics windows)")
 
 
 def _blocking_guard(ctx: Context, history: StragglerHistory, candidate: Candidate) -> GuardRefusal | None:
     rank = candidate.rank
-    refusal = first_guard(ctx, history, rank) or candidate.guard
+    refusals = chain(
+        _job_guards(ctx, history),
+        _room_guards(history, ctx.now),
+        _concurrency_guards(ctx.job, history, rank),
+        _rank_guards(ctx, history, rank),
+    )
+    refusal = next(refusals, candidate.guard)
     if refusal is None and ctx.spec.mode is StragglerMode.DRY_RUN and _was_reported(history, rank, _DRY):
-        return GuardRefusal("DryRun", "no action is taken because stragglers.mode is DryRun")
+        return _no_action("DryRun", "because stragglers.mode is DryRun")
     return refusal
 
 
@@ -412,9 +380,8 @@ def _build_remediation(ctx: Context, history: StragglerHistory, candidate: Candi
     where = _describe_avoided(avoid)
     why = ", because restarting it did not help" if record.restarted else ""
     if record.urgent and not candidate.facts:
-        why = (
-            f", immediately, because more workers were slow than there are backup workers ({ctx.job.backups})"
-        )
+        backups = ctx.job.backups
+        why = f", immediately, because more workers were slow than there are backup workers ({backups})"
     reason = f"replace {name_workers((member.rank, *candidate.others))}{where}{why}: {candidate.because}"
     return structs.replace(restart, kind="Surge", avoid=avoid, reason=reason, others=candidate.others)
 
@@ -451,14 +418,6 @@ def _event(remedy: Remediation) -> Event:
         action = f"replacements are requested for {name_workers((remedy.rank, *remedy.others))}"
     where = _describe_avoided(remedy.avoid)
     return Event(kind="Normal", reason=reason, message=f"{remedy.facts}, so {action}{where}")
-
-
-def _observed_event(candidate: Candidate) -> Event:
-    message = (
-        f"{candidate.facts}, so mode Enforce would replace it now, and save about {candidate.loss_rate:.0%} "
-        "of the job's time from here on"
-    )
-    return Event(kind="Normal", reason=_OBSERVED, message=message)
 
 
 def _describe_avoided(nodes: Sequence[str]) -> str:

@@ -18,7 +18,6 @@ from backupsync.planner.stragglers.surges import (
 )
 from backupsync.planner.stragglers.types import (
     JobView,
-    MemberView,
     NodeSuspicion,
     RankRecord,
     RemediationRecord,
@@ -93,12 +92,6 @@ def with_record(history: StragglerHistory, remediation: RemediationRecord) -> St
     return structs.replace(history, ranks=ranks, steps=(*history.steps, remediation), under_way=remediation)
 
 
-def without_expired(spec: StragglerSpec, history: StragglerHistory, now: float) -> StragglerHistory:
-    """Return a job's straggler history without its expired restarts and replacements."""
-    kept = tuple(recent_remediations(spec, history, now))
-    return history if kept == history.steps else structs.replace(history, steps=kept)
-
-
 def recent_remediations(
     spec: StragglerSpec, history: StragglerHistory, now: float
 ) -> list[RemediationRecord]:
@@ -123,11 +116,6 @@ def follows_others(earlier: Sequence[RemediationRecord], fault_domain: str, rank
     """Whether `earlier` replacements moved other workers, but none of `ranks`, off `fault_domain`."""
     left = {rank for past in earlier if past.fault_domain == fault_domain for rank in past.attempts}
     return bool(fault_domain and left) and left.isdisjoint(ranks)
-
-
-def surge_replica(job: JobView) -> MemberView | None:
-    """Return a candidate of the job, if any. It need not be the replacement of a straggler."""
-    return next((member for member in job.members if member.candidate), None)
 
 
 def weight_of(suspicion: NodeSuspicion, now: float) -> float:

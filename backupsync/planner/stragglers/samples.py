@@ -111,12 +111,8 @@ class Samples(Struct, frozen=True, kw_only=True):
     @property
     def version(self) -> tuple[object, ...]:
         """A value that changes with each window, the first block, and each block with slow workers."""
-        return (
-            self.reason,
-            self.epoch,
-            self.window_id,
-            self.blocks if self.slow_workers else bool(self.blocks),
-        )
+        blocks = self.blocks if self.slow_workers else bool(self.blocks)
+        return self.reason, self.epoch, self.window_id, blocks
 
 
 def unusable_samples(reason: reasons.Reason, problem: str, *, epoch: int = 0, at: float = 0.0) -> Samples:
@@ -161,11 +157,7 @@ def _by_target(series: Iterable[Series]) -> dict[Target, list[Series]]:
     targets: dict[Target, list[Series]] = {}
     for entry in series:
         if entry.name in _KNOWN and math.isfinite(entry.at):
-            labels = (
-                (label, value)
-                for label, value in entry.labels.items()
-                if label not in OWN_LABELS and label != "__name__"
-            )
+            labels = (pair for pair in entry.labels.items() if pair[0] not in (*OWN_LABELS, "__name__"))
             targets.setdefault(frozenset(labels), []).append(entry)
     return targets
 

@@ -60,7 +60,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     silent: bool = False
     """Whether the aggregator is not responding. A running candidate's time limit then does not apply."""
     iterations_left: int | None = None
-    starving: bool = False
+    oversubscribed: bool = False
     """Whether the workers of a local run compete for this machine's CPU; always False on Kubernetes."""
     nodes_known: bool = True
     """Whether the workers are pods, whose nodes are known; False in a local run."""

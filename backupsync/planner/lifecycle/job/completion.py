@@ -62,9 +62,8 @@ def check_deadline(draft: PlanBuilder) -> None:
         return
     seconds_left = limit - draft.status.active_seconds
     if seconds_left <= 0:
-        active_seconds = draft.status.active_seconds
         message = (
-            f"the job ran {active_seconds:.1f} s and reached its time limit "
+            f"the job ran {draft.status.active_seconds:.1f} s and reached its time limit "
             f"(spec.runPolicy.activeDeadlineSeconds is {limit:g})"
         )
         draft.fail(reasons.DEADLINE_EXCEEDED, message)
@@ -86,8 +85,9 @@ def clean_up(draft: PlanBuilder) -> None:
     else:
         notified = draft.dismissed or draft.aggregator is not None
         drain(draft, since=since, dismissed=notified, reason="the job has ended", timeout=timeout)
-        if draft.observed.uses_pods:
-            remove_sidecar_pods(draft, "the job has ended and only sidecars are still running in the pod")
+        for pod in draft.observed.replicas:
+            if draft.observed.uses_pods and pod.phase == "Exited" and pod.lingers:
+                draft.stop_sidecars(pod, "the job has ended and only sidecars are still running in the pod")
     if pod_policy == "All":
         remove_exited(draft, "cleanPodPolicy is All, which also deletes finished pods")
     _apply_ttl(draft, since)
@@ -183,13 +183,6 @@ def remove_exited(draft: PlanBuilder, reason: str) -> None:
     for replica in draft.observed.replicas:
         if replica.phase == "Exited":
             draft.stop(replica, reason)
-
-
-def remove_sidecar_pods(draft: PlanBuilder, reason: str) -> None:
-    """End the job's pods whose main container has exited, but whose sidecars are still running."""
-    for replica in draft.observed.replicas:
-        if replica.phase == "Exited" and replica.lingers:
-            draft.stop_sidecars(replica, reason)
 
 
 def _apply_ttl(draft: PlanBuilder, since: float) -> None:

@@ -109,18 +109,15 @@ def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) ->
 def _describe_rejection(rejection: Rejection) -> str:
     if rejection.is_from_operator:
         return rejection.message
-    subject = (
-        "one of the job's objects" if rejection.replica is None else f"the {rejection.replica.role}'s pod"
-    )
-    return f"the API server rejected {subject}: {rejection.message}"
+    what = "one of the job's objects" if rejection.replica is None else f"the {rejection.replica.role}'s pod"
+    return f"the API server rejected {what}: {rejection.message}"
 
 
 def refresh_conditions(draft: PlanBuilder) -> None:
     """Update the conditions at the end of a plan. The step that finishes a job sets Succeeded or Failed."""
     set_accepted(draft)
-    if draft.status.scripts is None and (
-        ready := _update_readiness(draft)
-    ):  # otherwise `wait_for_scripts` has set it
+    # While scripts run after their loops, `wait_for_scripts` sets Ready.
+    if draft.status.scripts is None and (ready := _update_readiness(draft)):
         draft.condition("Ready", *ready)
     draft.condition("Suspended", *_suspended(draft))
     _set_straggler_conditions(draft)
@@ -181,9 +178,8 @@ def readiness_with_aggregator(draft: PlanBuilder) -> ConditionValue | None:
     if agg is None:
         if draft.is_running(draft.aggregator_id) and briefly_silent(draft):
             return None  # a newly started backend keeps the condition until its first poll
-        message = join_clauses(
-            "the aggregator is not responding yet", describe_shard_wait(draft), pending_text
-        )
+        shards = describe_shard_wait(draft)
+        message = join_clauses("the aggregator is not responding yet", shards, pending_text)
         return "False", _root_cause(pending, reasons.AGGREGATOR_NOT_READY), message
     return _assess_training_readiness(draft, agg, pending, pending_text)
 

@@ -14,7 +14,7 @@ from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.actions import Start
 from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.planner.lifecycle.types.status import JobKey
-from backupsync.protocol.control_api import SHARD_LOST, AggregatorStatus
+from backupsync.protocol.control_api import SHARD_LOST
 
 _CONDITION: Final = "KeyMismatch"
 _FINISHING: Final = "it is about to finish"
@@ -102,11 +102,7 @@ def _start_again(draft: PlanBuilder) -> None:
 
 def _stop_in_order(draft: PlanBuilder, reason: str) -> None:
     """Stop the pods in stages. Those that save go first, because they need the others meanwhile."""
-    stages: tuple[tuple[Role, ...], ...] = (
-        (draft.kind.checkpoint_owner,),
-        ("aggregator",),
-        ("worker", "shard"),
-    )
+    stages: list[list[Role]] = [[draft.kind.checkpoint_owner], ["aggregator"], ["worker", "shard"]]
     for roles in stages:
         replicas = [replica for role in roles for replica in draft.running_replicas(role)]
         for replica in replicas:
@@ -128,7 +124,11 @@ def _why_no_restart(draft: PlanBuilder) -> str:
         return ""  # it has to resume anyway
     if draft.aggregator is None:
         return "its aggregator does not respond"
-    return _why_checkpoint_is_unsure(draft, draft.aggregator)
+    if draft.aggregator.after_loop:
+        return _FINISHING
+    if draft.status.begun and draft.aggregator.reason == reasons.CHECKPOINT_FAILED:
+        return "its latest checkpoint could not be written"
+    return ""
 
 
 def _was_secret_renewed(draft: PlanBuilder) -> bool:
@@ -145,14 +145,6 @@ def _why_ddp_may_not_resume(draft: PlanBuilder) -> str:
     if not draft.spec.program.resumes:
         return "spec.program.resumes does not say that the script resumes from its own checkpoints"
     return draft.observed.checkpoint_loss_cause
-
-
-def _why_checkpoint_is_unsure(draft: PlanBuilder, agg: AggregatorStatus) -> str:
-    if agg.after_loop:
-        return _FINISHING
-    if draft.status.begun and agg.reason == reasons.CHECKPOINT_FAILED:
-        return "its latest checkpoint could not be written"
-    return ""
 
 
 def handle_lockout(draft: PlanBuilder) -> None:

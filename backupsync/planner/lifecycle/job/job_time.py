@@ -31,15 +31,14 @@ def record_time(draft: PlanBuilder) -> None:
     if activity == account.activity == "Uncounted":  # an idle job's status must not change
         draft.update(time=account)
         return
-    draft.update(
-        time=structs.replace(
-            account.advanced(draft.now),
-            activity=activity,
-            term=draft.observed.term,
-            iteration=draft.iteration,
-            rate=rate if activity == "Training" and rate > 0 else account.rate,
-        )
+    account = structs.replace(
+        account.advanced(draft.now),
+        activity=activity,
+        term=draft.observed.term,
+        iteration=draft.iteration,
+        rate=rate if activity == "Training" and rate > 0 else account.rate,
     )
+    draft.update(time=account)
 
 
 def _record_resume(draft: PlanBuilder, account: TimeAccount) -> TimeAccount:
@@ -148,9 +147,6 @@ def _runs_without_response(draft: PlanBuilder) -> bool:
 
 def _has_gradients(draft: PlanBuilder) -> bool:
     """Whether a quorum of workers have sent a gradient. A worker's first step includes one-off setup."""
-    agg = draft.aggregator
-    if agg is None:
-        return False
     reports = filter(None, map(draft.report_on, draft.status.members))
     delivering = sum(report.commits > 0 for report in reports)
     return delivering >= draft.quorum

@@ -103,9 +103,8 @@ def _replicas_using_quota(draft: PlanBuilder) -> list[Replica]:
 
 def _as_namespace_job(draft: PlanBuilder, wait: QuotaWait) -> NamespaceJob:
     created = draft.observed.namespace.created
-    return NamespaceJob(
-        name=draft.job.metadata.name, created=created, pods=len(_replicas_using_quota(draft)), wait=wait
-    )
+    pods = len(_replicas_using_quota(draft))
+    return NamespaceJob(name=draft.job.metadata.name, created=created, pods=pods, wait=wait)
 
 
 def _job_ahead(draft: PlanBuilder, wait: QuotaWait) -> NamespaceJob | None:
@@ -186,15 +185,11 @@ def _await_turn(draft: PlanBuilder, wait: QuotaWait) -> None:
 def _give_pods_back(draft: PlanBuilder) -> None:
     """Stop all replicas. The status first lists their successors, so that no exit counts as a failure."""
     if not draft.replicas.keys().isdisjoint(draft.intended()):
-        _allocate_successors(draft)
+        group = structs.replace(draft.status.group, exited_at=None)
+        draft.update(members=(), shards=(), restarts=(), moves=(), group=group)
+        allocate_epoch(draft)
+        assign_shards(draft)
+        fill_ranks(draft)
     for replica in _replicas_using_quota(draft):
         reason = "the job gives its pods back, because the rest exceed the resource quota"
         draft.stop(replica, reason, grace_seconds=0.0)
-
-
-def _allocate_successors(draft: PlanBuilder) -> None:
-    group = structs.replace(draft.status.group, exited_at=None)
-    draft.update(members=(), shards=(), restarts=(), moves=(), group=group)
-    allocate_epoch(draft)
-    assign_shards(draft)
-    fill_ranks(draft)

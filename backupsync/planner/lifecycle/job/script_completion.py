@@ -142,11 +142,8 @@ def _wait(draft: PlanBuilder, awaited: list[MemberIntent]) -> None:
     if running := [member.rank for member in awaited if member.after_loop]:
         if limit is not None and not draft.wait_until(state.since + limit):
             cause = f"after {limit:g} s; raise or remove spec.runPolicy.afterLoopSeconds"
-            _fail(
-                draft,
-                reasons.SCRIPT_TIMED_OUT,
-                f"the script was stopped on {name_workers(running)} {cause}",
-            )
+            message = f"the script was stopped on {name_workers(running)} {cause}"
+            _fail(draft, reasons.SCRIPT_TIMED_OUT, message)
         elif requested_suspension(draft) and not draft.wait_until(state.since + _EVENT_DELAY_SECONDS):
             _suspend(draft, name_workers(running))
     check_deadline(draft)
@@ -171,19 +168,12 @@ def _suspend(draft: PlanBuilder, workers: str) -> None:
         draft.emit_event("Warning", reasons.SUSPENDED, f"the job is suspended: {message}")
     elif wanted == "Stopped" or draft.observed.evicted:
         cause = "the user stopped the job" if wanted == "Stopped" else draft.observed.held
-        _fail(
-            draft,
-            reasons.SCRIPT_INTERRUPTED,
-            f"the script was stopped on {workers} after its training loop: {cause}",
-        )
+        message = f"the script was stopped on {workers} after its training loop: {cause}"
+        _fail(draft, reasons.SCRIPT_INTERRUPTED, message)
     elif not draft.status.suspend_refused:
         draft.update(suspend_refused=True)
-        draft.emit_event(
-            "Warning",
-            reasons.SUSPEND_REFUSED,
-            "the job is not suspended, because it could not be resumed afterwards; the script continues on "
-            f"{workers}",
-        )
+        fact = "the job is not suspended, because it could not be resumed afterwards"
+        draft.emit_event("Warning", reasons.SUSPEND_REFUSED, f"{fact}; the script continues on {workers}")
 
 
 def _collect_final_status(draft: PlanBuilder) -> bool:
@@ -238,10 +228,8 @@ def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list
     first = draft.replicas.get(members[0].id)
     how = "was still starting, computing a late gradient, or frozen"
     if first is not None and first.phase == "Exited":
-        cause = (
-            out_of_memory_line(first.message) or killed_by(first.exit_code) or f"exit code {first.exit_code}"
-        )
-        how = f"had exited ({cause})"
+        cause = out_of_memory_line(first.message) or killed_by(first.exit_code)
+        how = f"had exited ({cause or f'exit code {first.exit_code}'})"
     fact = (
         "the job did not wait for the code after the training loop on "
         f"{name_workers([m.rank for m in members])} (worker {members[0].rank} {how})"

@@ -137,14 +137,10 @@ def _discard_progress(draft: PlanBuilder) -> str:
 
     Kueue suspends jobs at will, and users expect such a job to start over, as a Kubernetes Job does.
     """
-    lost_iterations = draft.iteration
+    lost = f"the {draft.iteration} iterations completed before the suspension were not kept"
     draft.update_aggregator(iteration=0)
     draft.update(progress=None)
-    why = (
-        draft.observed.checkpoint_loss_cause
-        or f"the {lost_iterations} iterations completed before the suspension were not kept"
-    )
-    return f"training restarts from the beginning: {why}"
+    return f"training restarts from the beginning: {draft.observed.checkpoint_loss_cause or lost}"
 
 
 def _start_suspending(draft: PlanBuilder) -> None:
@@ -152,9 +148,8 @@ def _start_suspending(draft: PlanBuilder) -> None:
         draft.note("the job has not been started")
         if queued(draft):
             _set_suspended(draft)
-            draft.emit_event(
-                "Normal", reasons.QUEUED, f"the job is waiting in the queue: {draft.observed.held}"
-            )
+            message = f"the job is waiting in the queue: {draft.observed.held}"
+            draft.emit_event("Normal", reasons.QUEUED, message)
         else:
             finish_suspending(draft, "it had not been started")
         return
@@ -207,11 +202,9 @@ def _wait_for_aggregator(draft: PlanBuilder, since: float) -> None:
 def _describe_checkpoint(agg: AggregatorStatus, lost_iterations: int) -> str:
     at = agg.checkpoint_iteration
     newest = "no checkpoint was written" if at is None else f"it has a checkpoint at iteration {at}"
-    return (
-        f"{newest}; the last {lost_iterations} iterations are lost: {agg.message}"
-        if lost_iterations
-        else newest
-    )
+    if not lost_iterations:
+        return newest
+    return f"{newest}; the last {lost_iterations} iterations are lost: {agg.message}"
 
 
 def _set_suspended(draft: PlanBuilder) -> None:

@@ -44,7 +44,16 @@ def move_aggregator(draft: PlanBuilder, cause: str) -> None:
     request = None
     if cause and replica is not None and not why_aggregator_stays(draft):
         request = MoveRequest((replica,), cause, Cause.NOTICE if replica.notice else Cause.SLOW)
-    reserve_room(draft, request, can_stop=request is not None and _can_hand_over(draft))
+    _follow_replacement(draft)
+    relocation = draft.status.relocation
+    if relocation is not None and relocation.has_stopped:
+        return
+    if request is not None:
+        _reserve_room(draft, relocation, request)
+        return
+    if relocation is not None and relocation.stage == "Reserving":
+        report_cancellation(draft, "aggregator", "it is no longer needed", needed=False)
+    draft.update(relocation=None)
 
 
 def _check_handover(draft: PlanBuilder) -> None:
@@ -57,9 +66,9 @@ def _check_handover(draft: PlanBuilder) -> None:
     # An aggregator that writes checkpoints acknowledges the request only after it has tried to write one.
     has_tried = desired.hand_over and draft.desired_applied and draft.kind.needs_aggregator
     if has_tried:
-        cancel_relocation(draft, handover, f"it could not hand over: {agg.message or 'training has ended'}")
-    elif problem := placeholder_problem(draft, handover):
-        cancel_relocation(draft, handover, problem)
+        _cancel_relocation(draft, handover, f"it could not hand over: {agg.message or 'training has ended'}")
+    elif (pod := _observe_placeholder(draft, handover)).stage is Stage.BROKEN:
+        _cancel_relocation(draft, handover, f"{pod.name} {pod.detail}")
 
 
 def _can_hand_over(draft: PlanBuilder) -> bool:
@@ -77,20 +86,8 @@ def _can_hand_over(draft: PlanBuilder) -> bool:
     return all(replica.id in intended and not replica.stopping for replica in with_state)
 
 
-def reserve_room(draft: PlanBuilder, request: MoveRequest | None, *, can_stop: bool) -> None:
-    """Reserve room for the aggregator with a placeholder, and then begin its handover.
-
-    Call this in every reconcile. `can_stop` says whether stopping it now would lose nothing.
-    """
-    _follow_replacement(draft)
-    relocation = draft.status.relocation
-    if relocation is not None and relocation.has_stopped:
-        return
-    if request is None:
-        if relocation is not None and relocation.stage == "Reserving":
-            report_cancellation(draft, "aggregator", "it is no longer needed", needed=False)
-        draft.update(relocation=None)
-        return
+def _reserve_room(draft: PlanBuilder, relocation: Relocation | None, request: MoveRequest) -> None:
+    can_stop = _can_hand_over(draft)
     if relocation is None or relocation.stage == "Backoff":
         if relocation is not None and back_off(draft, request.policy, relocation.tries, relocation.since):
             return
@@ -107,16 +104,10 @@ def reserve_room(draft: PlanBuilder, request: MoveRequest | None, *, can_stop: b
     _await_placeholder(draft, relocation, request, can_stop=can_stop)
 
 
-def cancel_relocation(draft: PlanBuilder, relocation: Relocation, why: str) -> None:
-    """Keep the aggregator, and give up its placeholder pod. `reserve_room` tries again after a backoff."""
+def _cancel_relocation(draft: PlanBuilder, relocation: Relocation, why: str) -> None:
+    """Keep the aggregator, and give up its placeholder pod. The move is tried again after a backoff."""
     report_cancellation(draft, "aggregator", why, needed=True)
     _enter_stage(draft, structs.replace(relocation, placeholder=0), "Backoff")
-
-
-def placeholder_problem(draft: PlanBuilder, relocation: Relocation) -> str:
-    """Return why the pod that reserves room for the aggregator is broken, or an empty string."""
-    pod = _observe_placeholder(draft, relocation)
-    return f"{pod.name} {pod.detail}" if pod.stage is Stage.BROKEN else ""
 
 
 def release_placeholder(draft: PlanBuilder) -> None:
@@ -158,13 +149,12 @@ def _await_placeholder(
     draft.update(relocation=relocation)
     pod = _observe_placeholder(draft, relocation)
     blocked = describe_blocked_pod(draft)
-    decision = follow(
-        draft, Move(request.policy, [pod], relocation.since, yields_to=blocked, can_take_over=can_stop)
-    )
+    move = Move(request.policy, [pod], relocation.since, yields_to=blocked, can_take_over=can_stop)
+    decision = follow(draft, move)
     if isinstance(decision, TakeOver):
         _enter_stage(draft, relocation, "Stopping")
     elif isinstance(decision, Withdraw):
-        cancel_relocation(draft, relocation, decision.why)
+        _cancel_relocation(draft, relocation, decision.why)
         back_off(draft, request.policy, relocation.tries, draft.now)
     else:
         has_room = pod.stage is Stage.READY

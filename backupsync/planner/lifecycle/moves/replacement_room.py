@@ -139,9 +139,7 @@ def _dependable_ranks(draft: PlanBuilder) -> set[int]:
     reported = () if progress is None else progress.members
     live = {(member.rank, member.attempt) for member in reported if member.state == "Live"}
     if draft.aggregator is not None:  # the stored progress does not say who is catching up
-        live -= {
-            (member.rank, member.attempt) for member in draft.aggregator.members if member.is_catching_up
-        }
+        live -= {(m.rank, m.attempt) for m in draft.aggregator.members if m.is_catching_up}
     pods = draft.replicas_of(m for m in draft.status.members if (m.rank, m.attempt) in live)
     return {pod.id.rank for pod in pods if pod.node_ready and not pod.notice}
 

@@ -322,7 +322,8 @@ def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
     current = draft.replicas[shard.id].node
     workers = workers_per_node(draft)
     shards = other_shards_per_node(draft, shard)
-    live_nodes = _nodes_of_live_workers(draft)
+    # No shard follows a worker that may be unable to start.
+    live_nodes = [pod.node for pod in draft.running_replicas("worker") if draft.state_of(pod.id) == "Live"]
     # A job that trains with fewer than N may do so for hours, so its shards use the nodes that it has.
     expects_workers = len(live_nodes) < draft.spec.aggregation.total and not draft.is_redistributing
     tried = {node for other in draft.status.shards for node in other.tried}
@@ -334,11 +335,6 @@ def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
         if current not in workers or shards[node] < shards[current]:
             return node
     return ""
-
-
-def _nodes_of_live_workers(draft: PlanBuilder) -> list[str]:
-    """Return the node of each worker that has joined, so that no shard follows one that cannot start."""
-    return [pod.node for pod in draft.running_replicas("worker") if draft.state_of(pod.id) == "Live"]
 
 
 def _start_following(draft: PlanBuilder, shard: ShardIntent, node: str) -> None:

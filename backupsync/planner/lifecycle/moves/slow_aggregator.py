@@ -94,9 +94,8 @@ def _follow_replacement(draft: PlanBuilder) -> None:
         _update(draft, attempt=0, reported=None, told=(), move=None)
     else:
         moved = structs.replace(move, successor=attempt)
-        _update(
-            draft, attempt=attempt, reported=None, told=(), move=moved, moved_at=(*state.moved_at, draft.now)
-        )
+        moved_at = (*state.moved_at, draft.now)
+        _update(draft, attempt=attempt, reported=None, told=(), move=moved, moved_at=moved_at)
         evidence = f"the aggregator was slow: {_describe_delay(move.timing)}"
         history = with_suspicion(draft.status.stragglers, move.node, draft.now, _SUSPICION_WEIGHT, evidence)
         draft.update(stragglers=history)
@@ -151,46 +150,35 @@ def _decide(draft: PlanBuilder, replica: Replica, timing: AggregatorTiming) -> _
     """Decide on a move. The text goes into a condition, so it has no figure that keeps changing."""
     if timing.cause == "throttling":
         return _Decision(f"it is not moved, as its node is not the cause; {_limit_remedy(draft, replica)}")
-    if draft.observed.single_node:
-        obstacle = "the cluster has only one node"
-    else:
-        obstacle = why_aggregator_stays(draft) or _exhausted_budget(draft)
+    settings = draft.spec.stragglers
+    refusal = budget_refusal(settings, draft.status.slow_aggregator.moved_at, 0, draft.now)
+    obstacle = "the cluster has only one node" if draft.observed.single_node else why_aggregator_stays(draft)
+    if not obstacle and refusal is not None and refusal.field != "cooldown":
+        period = format_duration(settings.budget.period_seconds)
+        obstacle = (
+            f"it has used up spec.stragglers.budget.perRank ({settings.budget.per_rank}) within {period}"
+        )
     if obstacle:
         return _Decision(f"it is not moved, because {obstacle}; {_node_remedy(timing)}")
-    mode = draft.spec.stragglers.mode
-    if mode is StragglerMode.OBSERVE:
+    if settings.mode is StragglerMode.OBSERVE:
         return _Decision(f"{_node_remedy(timing)}, or set spec.stragglers.mode to Enforce to move it")
     if is_paused(draft):
         return _Decision(f"it is not moved while the annotation {PAUSE_ANNOTATION} is set")
-    if why := _why_not_now(draft, timing):
+    if why := _why_not_now(draft, timing, refusal):
         return _Decision(why)
-    if mode is StragglerMode.DRY_RUN:
+    if settings.mode is StragglerMode.DRY_RUN:
         return _Decision("mode Enforce would now move it to another node", reasons.STRAGGLER_DRY_RUN)
     return _Decision("it moves once a placeholder pod runs on another node", reasons.AGGREGATOR_MOVING)
 
 
-def _budget_refusal(draft: PlanBuilder) -> BudgetRefusal | None:
-    return budget_refusal(draft.spec.stragglers, draft.status.slow_aggregator.moved_at, 0, draft.now)
-
-
-def _exhausted_budget(draft: PlanBuilder) -> str:
-    budget = draft.spec.stragglers.budget
-    if (refusal := _budget_refusal(draft)) is None or refusal.field == "cooldown":
-        return ""
-    return (
-        f"it has used up spec.stragglers.budget.perRank ({budget.per_rank}) within "
-        f"{format_duration(budget.period_seconds)}"
-    )
-
-
-def _why_not_now(draft: PlanBuilder, timing: AggregatorTiming) -> str:
+def _why_not_now(draft: PlanBuilder, timing: AggregatorTiming, cooldown: BudgetRefusal | None) -> str:
     """Return why a move does not pay or is not allowed yet, if so."""
     price = move_price(draft)
     seconds_left = None if draft.status.progress is None else draft.status.progress.eta_seconds
     lost_share = timing.delay_seconds / timing.iteration_seconds if timing.iteration_seconds else 1.0
     if not break_even.repays_at_rate(lost_share, price, seconds_left):
         return f"it is not moved, because training ends before a move has repaid its {format_duration(price)}"
-    if (cooldown := _budget_refusal(draft)) is not None:
+    if cooldown is not None:
         draft.requeue_at(cooldown.until)
         return "it was moved recently, and is not moved again before spec.stragglers.cooldown has passed"
     if timing.slow_seconds < AGGREGATOR_LASTING_SECONDS or timing.lost_seconds < PRICE_MULTIPLE * price:
@@ -252,8 +240,7 @@ def _judge_move(draft: PlanBuilder, replica: Replica, move: AggregatorMove, timi
         if not draft.status.shards and (changes := suggestions.auto_shards(draft.spec)):
             message += f", or {suggestions.instruction(changes)}"
         _update(draft, useless_moves=draft.status.slow_aggregator.useless_moves + 1)
-        draft.update(
-            stragglers=with_suspicion(draft.status.stragglers, move.node, draft.now, -_SUSPICION_WEIGHT)
-        )
+        history = with_suspicion(draft.status.stragglers, move.node, draft.now, -_SUSPICION_WEIGHT)
+        draft.update(stragglers=history)
         draft.condition(CONDITION, "True", reasons.AGGREGATOR_STILL_SLOW, message)
         draft.emit_event("Warning", reasons.AGGREGATOR_STILL_SLOW, message)

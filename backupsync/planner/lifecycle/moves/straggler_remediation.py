@@ -22,6 +22,7 @@ from backupsync.planner.lifecycle.roles.recovery.start_failures import (
 )
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
+from backupsync.planner.lifecycle.types.observed import ReplicaId
 from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.planner.moves import RUNNING_FACTOR
 from backupsync.planner.stragglers.assess import assess
@@ -83,7 +84,8 @@ def assess_stragglers(
     for notice in assessment.notices:
         draft.emit_event(notice.kind, notice.reason, notice.message)
     for finding in assessment.conditions:
-        if not (_has_result(draft, finding.type) and _not_polled_yet(draft, samples)):
+        earlier = draft.find_condition(finding.type)
+        if earlier is None or earlier.reason in _NO_RESULT_REASONS or not _not_polled_yet(draft, samples):
             draft.condition(finding.type, finding.status, finding.reason, finding.message)
     if assessment.remedy is None or assessment.remedy.dry:
         return None
@@ -148,11 +150,6 @@ def _not_polled_yet(draft: PlanBuilder, samples: Samples) -> bool:
     return draft.aggregator is not None and samples.reason == reasons.NOT_ASKED_YET
 
 
-def _has_result(draft: PlanBuilder, kind: str) -> bool:
-    """Whether the condition `kind` holds a result of straggler detection from while the job was running."""
-    return any(c.type == kind and c.reason not in _NO_RESULT_REASONS for c in draft.status.conditions)
-
-
 def _samples(draft: PlanBuilder) -> Samples:
     samples = draft.observed.samples
     if draft.aggregator is None:
@@ -185,7 +182,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         progress_phase="Joining" if agg is None else agg.phase,
         silent=agg is None,
         iterations_left=iterations_left,
-        starving=not draft.observed.uses_pods and is_oversubscribed(samples),
+        oversubscribed=not draft.observed.uses_pods and is_oversubscribed(samples),
         nodes_known=draft.observed.uses_pods,
         suspect_nodes=draft.observed.suspect_nodes,
         single_node=draft.observed.single_node,
@@ -224,11 +221,7 @@ def is_oversubscribed(samples: Samples) -> bool:
     """Whether a local run has too few CPUs. That is assumed if the metrics lack the wait for one."""
     if samples.problem or not samples.workers:
         return False
-    ratios = [
-        worker.run_queue_ratio
-        for worker in samples.workers
-        if worker.samples and worker.run_queue_ratio is not None
-    ]
+    ratios = [w.run_queue_ratio for w in samples.workers if w.samples and w.run_queue_ratio is not None]
     return not ratios or statistics.median(ratios) > OVERSUBSCRIBED_RATIO
 
 
@@ -247,10 +240,8 @@ def _apply(draft: PlanBuilder, remedy: Remediation) -> None:
     of_rank = {m.attempt: m for m in draft.status.members if m.rank == rank}
     member = of_rank.get(attempt)
     if member is None:
-        draft.note(
-            f"the planned restart or replacement is skipped: worker {rank} (attempt {attempt}) has left the "
-            "job"
-        )
+        who = name_of(ReplicaId("worker", rank, attempt))
+        draft.note(f"the planned restart or replacement is skipped: {who} has left the job")
         return
     ranks = (rank, *remedy.others)
     match remedy.kind:

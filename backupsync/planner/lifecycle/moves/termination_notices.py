@@ -51,9 +51,8 @@ def _report_staying(draft: PlanBuilder, aggregator: Replica, why: str) -> None:
     if not draft.kind.needs_aggregator:
         draft.emit_event("Normal", reasons.NODE_LEAVING, f"{message}; replacing it costs no step")
     elif durable(draft):
-        draft.emit_event(
-            "Normal", reasons.NODE_LEAVING, f"{message}; a new aggregator then resumes from its checkpoint"
-        )
+        message += "; a new aggregator then resumes from its checkpoint"
+        draft.emit_event("Normal", reasons.NODE_LEAVING, message)
     else:
         lost = f"its checkpoints will be lost; run `{draft.get_model_command}` to save the model"
         draft.emit_event("Warning", reasons.NODE_LEAVING, f"{message}; {lost}")

@@ -122,11 +122,8 @@ def check_checkpoints_exist(draft: PlanBuilder) -> None:
         return
     owners = (draft.replicas.get(id_) for id_ in draft.intended() if id_.role == draft.kind.checkpoint_owner)
     if all(owner is None or owner.phase == "Pending" for owner in owners):
-        draft.fail(
-            reasons.NO_CHECKPOINT,
-            f"training stopped at iteration {draft.iteration} and there is no checkpoint to resume from; "
-            f"{draft.observed.checkpoint_loss_cause}",
-        )
+        fact = f"training stopped at iteration {draft.iteration} and there is no checkpoint to resume from"
+        draft.fail(reasons.NO_CHECKPOINT, f"{fact}; {draft.observed.checkpoint_loss_cause}")
 
 
 def check_aggregator(draft: PlanBuilder) -> None:
@@ -174,9 +171,7 @@ def _mark_dismissed(draft: PlanBuilder) -> None:
 
 def start_aggregator(draft: PlanBuilder) -> None:
     """Start the current aggregator once its backoff has passed and its predecessors have exited."""
-    if draft.aggregator_id in draft.replicas:
-        return
-    if wait_for_backoff(draft, draft.aggregator_id):
+    if draft.aggregator_id in draft.replicas or wait_for_backoff(draft, draft.aggregator_id):
         return
     if not draft.observed.uses_pods and draft.running_replicas("aggregator"):
         name = name_of(draft.aggregator_id)
@@ -238,12 +233,8 @@ def _handle_exit(draft: PlanBuilder, replica: Replica) -> None:
         # Before its first response this is not a crash: its pod was created twice, or its epoch comes from an
         # old status. Later epochs are higher, so this does not repeat forever.
         kind: FailureKind = "crash" if draft.has_responded else "loss"
-        _replace(
-            draft,
-            "exited because it found checkpoints written by the same or a newer aggregator attempt",
-            detail,
-            kind,
-        )
+        what = "exited because it found checkpoints written by the same or a newer aggregator attempt"
+        _replace(draft, what, detail, kind)
     else:
         _replace(draft, "crashed", detail, "crash")
 

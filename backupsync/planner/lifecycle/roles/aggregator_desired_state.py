@@ -119,9 +119,8 @@ def _check_pending_pods(draft: PlanBuilder) -> bool:
     if since is None or not draft.kind.cannot_train(draft) or not list_pending(draft):
         return False
     # Every pod is pending briefly, and each change costs an API write.
-    delay = min(
-        WAITING_SECONDS, _WAITING_DEADLINE_SHARE * draft.spec.aggregation.below_quorum.deadline_seconds
-    )
+    deadline_seconds = draft.spec.aggregation.below_quorum.deadline_seconds
+    delay = min(WAITING_SECONDS, _WAITING_DEADLINE_SHARE * deadline_seconds)
     return not draft.wait_until(since + delay)
 
 
@@ -129,10 +128,8 @@ def request_shutdown(draft: PlanBuilder, *, suspend: bool = False, stop: bool = 
     """Ask the aggregator to suspend or, with `stop`, to save and exit. A flag that is set stays set."""
     old = draft.status.desired
     if old is not None:
-        wanted = structs.replace(
-            old, suspend=suspend or old.suspend, stop=stop or old.stop, settings=_edited_settings(draft)
-        )
-        _set_desired(draft, wanted)
+        wanted = structs.replace(old, suspend=suspend or old.suspend, stop=stop or old.stop)
+        _set_desired(draft, structs.replace(wanted, settings=_edited_settings(draft)))
 
 
 def report_outcome(draft: PlanBuilder, outcome: JobOutcome | None) -> None:
@@ -164,13 +161,9 @@ def send_desired(draft: PlanBuilder) -> None:
     if draft.aggregator_id not in {replica.id for replica in draft.running_replicas("aggregator")}:
         return
     draft.requeue_at(draft.now + RESEND_SECONDS)
-    draft.add_action(
-        SendDesired(
-            desired,
-            "the aggregator has not yet applied the latest worker list and settings (it has version "
-            f"{agg.applied}, and the latest is {desired.order})",
-        )
-    )
+    versions = f"it has version {agg.applied}, and the latest is {desired.order}"
+    reason = f"the aggregator has not yet applied the latest worker list and settings ({versions})"
+    draft.add_action(SendDesired(desired, reason))
 
 
 def _set_desired(draft: PlanBuilder, wanted: Desired) -> None:

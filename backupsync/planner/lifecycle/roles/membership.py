@@ -117,9 +117,8 @@ def promote_candidates(draft: PlanBuilder) -> None:
         if draft.state_of(candidate) == "Live" or draft.state_of(old) == "Fenced":
             promote(draft, old)
         else:
-            draft.note(
-                f"{name_of(candidate.id)} replaces the old worker once it has delivered its first gradient"
-            )
+            name = name_of(candidate.id)
+            draft.note(f"{name} replaces the old worker once it has delivered its first gradient")
 
 
 def promote(draft: PlanBuilder, old: MemberIntent) -> None:
@@ -172,10 +171,10 @@ def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
     if not draft.observed.shards_follow_workers or (draft.aggregator is None and draft.has_responded):
         return []  # a silent aggregator may be training with the mirrors
     refused = {r.replica for r in draft.observed.rejections if r.quota is not None}
+    # Once all workers are scheduled, a shard's gate is a queue's and not a gang scheduler's.
+    are_scheduled = all(pod.node for pod in draft.running_replicas("worker"))
     for pod in draft.running_replicas("shard"):
-        if finds_nodes_full(pod) or (
-            pod.reason == reasons.SCHEDULING_GATED and _all_workers_have_nodes(draft)
-        ):
+        if finds_nodes_full(pod) or (pod.reason == reasons.SCHEDULING_GATED and are_scheduled):
             refused.add(pod.id)
     return [id_ for id_ in draft.needed() if id_.role == "shard" and id_ in refused]
 
@@ -183,11 +182,6 @@ def shards_without_room(draft: PlanBuilder) -> list[ReplicaId]:
 def finds_nodes_full(pod: Replica) -> bool:
     """Whether an unschedulable pod would fit on some node if another pod left it."""
     return pod.reason == reasons.UNSCHEDULABLE and Fact.NODES_FULL in pod.facts
-
-
-def _all_workers_have_nodes(draft: PlanBuilder) -> bool:
-    """Whether all workers are scheduled, so that a shard's gate is a queue's and not a gang scheduler's."""
-    return all(pod.node for pod in draft.running_replicas("worker"))
 
 
 def wait_for_backoff(draft: PlanBuilder, replica: ReplicaId) -> bool:
@@ -218,10 +212,8 @@ def stop_unwanted(draft: PlanBuilder) -> None:
             continue
         scaled_away = replica.id.rank >= draft.spec.aggregation.total
         if scaled_away and draft.aggregator is not None and not draft.desired_applied:
-            draft.note(
-                f"{name_of(replica.id)} keeps running until the aggregator has removed it from its worker "
-                "list"
-            )
+            name = name_of(replica.id)
+            draft.note(f"{name} keeps running until the aggregator has removed it from its worker list")
         else:
             reason = "the job was scaled down" if scaled_away else "a newer worker replaces it"
             # A frozen or disconnected worker would not react to SIGTERM.

@@ -16,6 +16,7 @@ from backupsync.planner.lifecycle.types.replica_messages import Fact, without_pr
 from backupsync.planner.lifecycle.types.status import VolumeHolder
 from backupsync.planner.stragglers.surges import follow_ups_in_progress
 from backupsync.runtime.formatting import join_clauses, list_names
+from backupsync.spec.pods import value_at
 
 _MAX_LISTED = 3
 _FAILED_ATTACH: Final = "FailedAttachVolume"
@@ -109,17 +110,15 @@ def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
     if held := describe_held_volume(draft, replica):
         return PendingPod(name_of(replica.id), reasons.CHECKPOINT_VOLUME_STUCK, held, replica.pod)
     message = ": ".join(filter(None, (replica.container, without_preemption(replica.message))))
-    role_spec = getattr(draft.spec, replica.id.role)
-    template = getattr(role_spec, "template", None) or {}
-    if Fact.PORTS_TAKEN in replica.facts and (template.get("spec") or {}).get("hostNetwork"):
+    template = getattr(getattr(draft.spec, replica.id.role), "template", None)
+    if Fact.PORTS_TAKEN in replica.facts and value_at(template, "spec", "hostNetwork"):
         fits = "one shard" if replica.id.role == "shard" else "one worker and one aggregator"
         message = f"{message.rstrip('.')}; {_HOST_PORTS} {fits}"
     claim = draft.spec.claim_template
     mounts_claim = replica.id.role in ("aggregator", draft.kind.checkpoint_owner)
-    if mounts_claim and claim is not None and Fact.CLAIM_UNBOUND in replica.facts:
-        storage_class = (claim.get("spec") or {}).get("storageClassName")
-        if not storage_class:
-            message = f"{message.rstrip('.')}; {_NO_CLASS}"
+    lacks_class = claim is not None and not value_at(claim, "spec", "storageClassName")
+    if mounts_claim and lacks_class and Fact.CLAIM_UNBOUND in replica.facts:
+        message = f"{message.rstrip('.')}; {_NO_CLASS}"
     reason = reasons.Reason(replica.reason)
     return PendingPod(name_of(replica.id), reason, message, replica.pod, replica.created, replica.facts)
 
@@ -184,19 +183,14 @@ def watch_pending(draft: PlanBuilder) -> None:
     record_volume_holder(draft)
     pending = list_pending(draft)
     _emit_pending_events(draft, pending)
-    if (
-        not draft.kind.cannot_train(draft)
-        or _aggregator_unreachable(draft)
-        or (not pending and not may_be_rejected(draft))
-    ):
+    is_held_up = draft.kind.cannot_train(draft) and not _aggregator_unreachable(draft)
+    if not is_held_up or not (pending or may_be_rejected(draft)):
         draft.update(pending_since=None)
         return
     if not pending:
         return
-    since = draft.status.pending_since
-    if since is None:
-        since = draft.now
-        draft.update(pending_since=since)
+    since = draft.now if draft.status.pending_since is None else draft.status.pending_since
+    draft.update(pending_since=since)
     limit = draft.spec.run_policy.pending_deadline_seconds
     if not draft.wait_until(since + limit + _seconds_to_begin_with_fewer(draft)):
         message = (

@@ -8,7 +8,7 @@ from backupsync.planner.lifecycle.roles.sharding.default_shards import requests_
 from backupsync.planner.lifecycle.state.descriptions import describe_exit
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.observed import Replica
-from backupsync.planner.lifecycle.types.replica_messages import Fact
+from backupsync.planner.lifecycle.types.replica_messages import Fact, containers_over_request
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import ExitKind
 from backupsync.spec.suggestions import MORE_SHARDS
@@ -43,7 +43,7 @@ def describe_server_exit(draft: PlanBuilder, replica: Replica) -> str:
     if _lacks_memory(needs, replica):
         return f"{fact}; {needs.describe()}; {_remedy(needs)}"
     if replica.exit is ExitKind.DISRUPTED:
-        if not replica.exceeded_memory_request:
+        if replica.id.role not in containers_over_request(replica.message):
             return (
                 f"{fact}; that request is enough, as {needs.describe()}; look for other containers on the "
                 "node that use more memory than they request"
@@ -68,7 +68,7 @@ def _reported_needs(draft: PlanBuilder) -> MemoryNeeds | None:
     if status is not None and status.memory_needs is not None:
         return status.memory_needs
     replica = draft.replicas.get(draft.aggregator_id)
-    return None if replica is None else replica.reported_memory_needs
+    return None if replica is None else MemoryNeeds.parse(replica.message)
 
 
 def _lacks_memory(needs: MemoryNeeds, pod: Replica) -> bool:
@@ -79,9 +79,7 @@ def _shortage_warning(needs: MemoryNeeds, pods: list[Replica]) -> Remark | None:
     too_small = {pod.id.role: pod.memory for pod in pods if _lacks_memory(needs, pod)}
     if needs.is_tiny or not too_small:
         return None
-    present = ", and ".join(
-        f"{_POD_NAMES[role]} has {memory.describe()}" for role, memory in too_small.items()
-    )
+    present = ", and ".join(f"{_POD_NAMES[role]} has {size.describe()}" for role, size in too_small.items())
     fact = f"{needs.describe()}, but {present}, so pods may be killed or evicted"
     return Remark(reasons.MEMORY_TOO_LOW, fact, _remedy(needs))
 

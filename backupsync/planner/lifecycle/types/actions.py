@@ -2,7 +2,7 @@
 
 from typing import Final, Literal
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from backupsync import reasons
 from backupsync.planner.lifecycle.types.observed import ReplicaId
@@ -66,7 +66,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     status: JobStatus
     requeue_after: float | None = None
     """Seconds until the next reconcile; None to wait for a change."""
-    explanation: tuple[str, ...] = field(default_factory=tuple)
+    explanation: tuple[str, ...] = ()
     """The decisions of one reconcile in words, one line each, including decisions not to act."""
     assessment: Assessment | None = None
     """The result of straggler detection; None if it did not run."""

@@ -5,10 +5,10 @@ from typing import Literal
 from msgspec import Struct
 
 from backupsync import reasons
-from backupsync.analysis.memory_needs import ContainerMemory, MemoryNeeds
+from backupsync.analysis.memory_needs import ContainerMemory
 from backupsync.planner.lifecycle.types import replica_messages
 from backupsync.planner.lifecycle.types.quota_order import NamespaceJobs
-from backupsync.planner.lifecycle.types.replica_messages import Fact, SaveFailure
+from backupsync.planner.lifecycle.types.replica_messages import Fact
 from backupsync.planner.rejections import QuotaRefusal, needs_an_edit, parse_quota_refusal
 from backupsync.planner.stragglers.samples import Samples
 from backupsync.protocol.control_api import AggregatorStatus
@@ -81,26 +81,6 @@ class Replica(Struct, frozen=True, kw_only=True):
     def rank_failure(self) -> RankFailure | None:
         """The first failure among a DDP worker's ranks; None unless its termination message has one."""
         return parse_rank_failure(self.message)
-
-    @property
-    def save_failure(self) -> SaveFailure | None:
-        """The failed save of a checkpoint that the termination message reports, if any."""
-        return replica_messages.parse_save_failure(self.message)
-
-    @property
-    def reported_memory_needs(self) -> MemoryNeeds | None:
-        """The aggregator's estimate for itself and the shards, if its termination message has one."""
-        return MemoryNeeds.parse(self.message)
-
-    @property
-    def exceeded_memory_request(self) -> bool:
-        """Whether the eviction message says that the main container used more than it requested."""
-        return self.id.role in replica_messages.containers_over_request(self.message)
-
-    @property
-    def error_digest(self) -> str:
-        """A digest of the termination message that is equal for two crashes with the same error."""
-        return replica_messages.error_digest(self.message)
 
 
 class Rejection(Struct, frozen=True, kw_only=True):

@@ -73,14 +73,9 @@ class NamespaceJobs(Struct, frozen=True, kw_only=True):
     """When a job last gave up pods, including those of a failed try."""
 
 
-def has_new_chance(wait: QuotaWait, namespace: NamespaceJobs) -> bool:
-    """Whether quota has been freed since the job's last try, or it has completed none."""
-    return wait.freed_at != namespace.freed_at
-
-
 def retry_at(wait: QuotaWait, namespace: NamespaceJobs) -> float:
     """Return the time from which a waiting job wants to try again; 0 means at once."""
-    if has_new_chance(wait, namespace):
+    if wait.freed_at != namespace.freed_at:  # quota was freed since its last try, or it has completed none
         return 0.0
     return wait.since + RETRY_SECONDS[min(wait.failed_tries, len(RETRY_SECONDS)) - 1]
 

@@ -322,7 +322,7 @@ def test_a_dry_run_reports_once():
     ("scene", "guard"),
     [
         ({"paused": True}, "Paused"),
-        ({"starving": True}, "CPUOversubscribed"),
+        ({"oversubscribed": True}, "CPUOversubscribed"),
         ({"iterations_left": 100}, "EndsSoon"),
         ({"restarts_all": True, "no_restart": "it cannot resume"}, "NoRestart"),
     ],
@@ -484,7 +484,9 @@ def test_a_change_to_the_thresholds_forgets_the_stragglers_that_they_cannot_see(
     assert job.stragglers() == []
 
 
-@pytest.mark.parametrize("scene", [{"paused": True}, {"starving": True}, {"no_restart": "it cannot resume"}])
+@pytest.mark.parametrize(
+    "scene", [{"paused": True}, {"oversubscribed": True}, {"no_restart": "it cannot resume"}]
+)
 def test_observe_promises_nothing_that_enforce_would_refuse(scene):
     job = PricedJob(mode="Observe").slow_first(1)
     job.scene |= scene

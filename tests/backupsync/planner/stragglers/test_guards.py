@@ -40,7 +40,7 @@ GUARDS = {
     "the job is annotated to pause": Guard(scene(paused=True), "Paused", "pauses restarts and replacements"),
     "while the job evaluates": Guard(scene(progress_phase="Evaluating"), "Phase", "in phase Evaluating"),
     "the workers of one machine starve each other": Guard(
-        scene(starving=True), "CPUOversubscribed", "compete for CPU", event="CPUOversubscribed"
+        scene(oversubscribed=True), "CPUOversubscribed", "compete for CPU", event="CPUOversubscribed"
     ),
     "training ends within the warm-up of a replacement": Guard(
         scene(iterations_left=1000), "EndsSoon", "1.8 metrics windows"
@@ -68,7 +68,7 @@ def test_nothing_is_done(guard):
 
 def test_observe_mode_emits_no_oversubscription_event():
     job = SimulatedJob(mode="Observe").warm().slow(3)
-    job.scene["starving"] = True
+    job.scene["oversubscribed"] = True
     job.close(6)
     assert job.reasons() == ["StragglerDetected"]
 

@@ -150,11 +150,11 @@ class RandomJob(RuleBasedStateMachine):
 
     @rule(
         left=st.integers(0, 10_000),
-        starving=st.booleans(),
+        oversubscribed=st.booleans(),
         phase=st.sampled_from(["Training", "Evaluating", "Joining", ""]),
     )
-    def the_job_state_changes(self, left: int, starving: bool, phase: str) -> None:
-        self.for_a_while(iterations_left=left, starving=starving, progress_phase=phase)
+    def the_job_state_changes(self, left: int, oversubscribed: bool, phase: str) -> None:
+        self.for_a_while(iterations_left=left, oversubscribed=oversubscribed, progress_phase=phase)
 
     @rule(
         reason=st.sampled_from(["MetricsMissing", "MetricsStale", "NotConfigured"]),
@@ -189,7 +189,7 @@ class RandomJob(RuleBasedStateMachine):
             assert step.dry == (self.job.spec.mode == "DryRun")
             assert result.fresh
             assert not self.job.scene.get("paused")
-            assert not self.job.scene.get("starving")
+            assert not self.job.scene.get("oversubscribed")
             assert self.job.scene.get("progress_phase", "Training") == "Training"
             if not step.dry:
                 assert not busy or self.has_ended(was, candidate)

@@ -19,7 +19,7 @@ class AllSlow(NamedTuple):
 
 
 def oversubscribe(job: SimulatedJob) -> None:
-    job.scene["starving"] = True
+    job.scene["oversubscribed"] = True
 
 
 def slow_down(job: SimulatedJob) -> None:
@@ -69,7 +69,7 @@ def caught_up(disturb: Callable[[SimulatedJob], object], windows: int) -> Simula
 def test_it_recovers_once_the_slowdown_ends_and_it_is_healthy(disturb):
     job = caught_up(disturb, windows=4)
     assert "StragglerRecovered" not in job.reasons()
-    job.scene["starving"], job.iteration = False, 0.21
+    job.scene["oversubscribed"], job.iteration = False, 0.21
     job.slow().close(4)
     assert job.reasons().count("StragglerRecovered") == 1
 
@@ -77,7 +77,7 @@ def test_it_recovers_once_the_slowdown_ends_and_it_is_healthy(disturb):
 @pytest.mark.parametrize("disturb", [oversubscribe, slow_down])
 def test_it_is_detected_again_only_after_the_full_patience(disturb):
     job = caught_up(disturb, windows=8)
-    job.scene["starving"], job.iteration = False, 0.21
+    job.scene["oversubscribed"], job.iteration = False, 0.21
     job.slow(3)
     assert not job.verdict(3, job.close()).guard  # still a straggler, but its count is reset
     assert job.verdict(3, job.close(5)).guard == "Observe"

@@ -275,9 +275,8 @@ def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
 def _overdue_hang(draft: PlanBuilder) -> _Failure | None:
     """Return a failure if a DDP job has hung for too long without any rank failing, or else None."""
     if hangs.check_silent_workers(draft):
-        return _Failure(
-            min(hangs.silent_workers(draft)), hangs.describe_silence(draft), hung=True, counts=False
-        )
+        worker = min(hangs.silent_workers(draft))
+        return _Failure(worker, hangs.describe_silence(draft), hung=True, counts=False)
     hang = hangs.standstill_of(draft)
     limit = draft.spec.run_policy.hang_timeout_seconds
     if hang is None or limit is None or not hangs.check_duration(draft, hang.seconds, limit):
@@ -306,9 +305,8 @@ def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
         if rank_failure.timed_out or rank_failure.aborted_outside_python or gone:
             until = "the process group timed out" if rank_failure.timed_out else "a waiting rank failed"
             cause = _hang_failure(draft, hang, until)
-            return cause._replace(
-                message=f"{cause.message}\nAs a result, rank {rank_failure.rank} {rank_failure.cause}"
-            )
+            effect = f"As a result, rank {rank_failure.rank} {rank_failure.cause}"
+            return cause._replace(message=f"{cause.message}\n{effect}")
     if not first.consequence:
         return first
     what = "timed out while it waited for" if rank_failure.timed_out else "lost its connection to"
@@ -353,9 +351,8 @@ def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> 
         return None
     reason = reasons.BACKOFF_LIMIT_EXCEEDED if why == limit_message else failure.reason
     first_line, newline, rest = failure.message.partition("\n")
-    return JobOutcome(
-        "Failed", reason, f"{first_line}; the workers are not restarted, because {why}{newline}{rest}"
-    )
+    message = f"{first_line}; the workers are not restarted, because {why}{newline}{rest}"
+    return JobOutcome("Failed", reason, message)
 
 
 def _never_ran(replica: Replica) -> bool:
@@ -381,19 +378,15 @@ def _failures(draft: PlanBuilder) -> Iterator[_Failure]:
         elif replica.stopping or replica.exit is ExitKind.DISRUPTED:
             cause, kind = failures.describe_disruption(replica)
             message = f"{who}{on_node(replica.node)} was terminated externally ({cause})"
-            yield _Failure(worker, message, kind, counts=_was_evicted_for_its_usage(replica))
+            was_evicted_for_its_usage = replica.disruption == "Evicted" and Fact.OVER_REQUEST in replica.facts
+            yield _Failure(worker, message, kind, counts=was_evicted_for_its_usage)
         elif replica.phase == "Exited":
             yield _exit_failure(replica)
-
-
-def _was_evicted_for_its_usage(replica: Replica) -> bool:
-    return replica.disruption == "Evicted" and Fact.OVER_REQUEST in replica.facts
 
 
 def _exit_failure(replica: Replica) -> _Failure:
     worker = replica.id
     who = name_of(worker) + on_node(replica.node)
-    code = replica.exit_code
     if (rank_failure := replica.rank_failure) is not None:
         memory = ""
         if replica.reason == "OOMKilled":
@@ -401,19 +394,16 @@ def _exit_failure(replica: Replica) -> _Failure:
         message = f"the first failure was on {who}{memory}: {rank_failure.describe()}"
         consequence, time = rank_failure.order()
         return _Failure(worker, message, "crash", reasons.SCRIPT_FAILED, consequence, time, rank_failure)
-    if code == Exit.UNAVAILABLE:
-        return _Failure(
-            worker, f"{who} failed: {describe_exit(replica)}", consequence=_LOST_CONNECTION, time=math.inf
-        )
+    failed = f"{who} failed: {describe_exit(replica)}"
+    if replica.exit_code == Exit.UNAVAILABLE:
+        return _Failure(worker, failed, consequence=_LOST_CONNECTION, time=math.inf)
     if replica.exit is ExitKind.ASKED and Fact.STOPPED_WITH_OTHERS in replica.facts:
-        return _Failure(
-            worker, f"{who} {STOPPED_WITH_OTHERS}", consequence=_LOST_CONNECTION, time=math.inf, counts=False
-        )
+        message = f"{who} {STOPPED_WITH_OTHERS}"
+        return _Failure(worker, message, consequence=_LOST_CONNECTION, time=math.inf, counts=False)
     if Fact.OTHER_PROGRAM in replica.facts:
-        return _Failure(worker, f"{who} failed: {describe_exit(replica)}", "crash", reasons.PROGRAM_DIFFERS)
+        return _Failure(worker, failed, "crash", reasons.PROGRAM_DIFFERS)
     if replica.exit is ExitKind.ASKED:
         return _Failure(worker, f"{who} was terminated externally (SIGTERM)", counts=False)
-    reason = (
-        failures.permanent_reason(replica) if replica.exit is ExitKind.PERMANENT else reasons.DDP_WORKER_LOST
-    )
+    is_permanent = replica.exit is ExitKind.PERMANENT
+    reason = failures.permanent_reason(replica) if is_permanent else reasons.DDP_WORKER_LOST
     return _Failure(worker, f"{who} failed: {describe_exit(replica, SMALLER_SCRIPT_BATCH)}", "crash", reason)

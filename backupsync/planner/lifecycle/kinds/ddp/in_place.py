@@ -103,7 +103,6 @@ def _replace_lost_pods(draft: PlanBuilder) -> None:
             message = f"worker {member.rank} gets a new process, because its current one {what}"
         draft.emit_event("Normal", reasons.PODS_REPLACED, message)
     if leaving:
-        assign_pods(
-            draft, draft.history(0).attempts, leaving=leaving, avoid=tuple(filter(None, silent_nodes))
-        )
+        avoid = tuple(filter(None, silent_nodes))
+        assign_pods(draft, draft.history(0).attempts, leaving=leaving, avoid=avoid)
         update_group(draft, abandoned=tuple(sorted({*draft.status.group.abandoned, *silent})))

@@ -21,6 +21,7 @@ from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder, SuspensionSteps
 from backupsync.planner.lifecycle.types.actions import DRAIN_SECONDS, Stop
 from backupsync.planner.lifecycle.types.observed import Replica
+from backupsync.planner.lifecycle.types.replica_messages import parse_save_failure
 from backupsync.protocol.control_api import JobOutcome
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit, ExitKind
@@ -143,7 +144,8 @@ def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
     saves = saves_on_sigterm(draft.spec, draft.status)
     exited_at = draft.status.group.closing_since or draft.now
     if saves and exited_at >= since + draft.spec.run_policy.suspend_grace_seconds:
-        report_overdue_save(draft, attempt)
+        cause = "the workers had not exited at the end of their grace period, when they are killed"
+        _report_failed_save(draft, _FailedSave(attempt, cause, _more_time(draft)))
     group = draft.status.group
     # Until the current workers have trained, the latest steps are those of their predecessors.
     trained_attempt = attempt if draft.iteration > group.iteration else max(1, attempt - 1)
@@ -213,22 +215,18 @@ def check_copy(draft: PlanBuilder) -> JobOutcome | None:
     cause = "worker 0 was stopped or lost before it had copied them"
     if first is not None and first.exit_code == Exit.NOT_COPIED:
         cause = first.message
-    remedy = (
-        f"run `backupsync get-files {draft.job.metadata.name}` within {FILES_WAIT_SECONDS / 60:g} min, "
-        "while the pods that have the rest still run"
-    )
     message = (
-        f"the script has finished, but not all workers' files are on the volume; {remedy}; cause: {cause}"
+        "the script has finished, but not all workers' files are on the volume; run `backupsync get-files "
+        f"{draft.job.metadata.name}` within {FILES_WAIT_SECONDS / 60:g} min, while the pods that have the "
+        f"rest still run; cause: {cause}"
     )
     return JobOutcome("Failed", reasons.FILES_NOT_COPIED, message)
 
 
 def awaits_download(draft: PlanBuilder) -> bool:
     """Whether the pods of a finished job stay, because they have files that are not on the volume."""
-    has_failed = any(
-        c.type == "Failed" and c.reason == reasons.FILES_NOT_COPIED for c in draft.status.conditions
-    )
-    if not has_failed or not draft.running_replicas("worker"):
+    failed = draft.find_condition("Failed")
+    if failed is None or failed.reason != reasons.FILES_NOT_COPIED or not draft.running_replicas("worker"):
         return False
     return draft.wait_until((draft.status.completion_time or draft.now) + FILES_WAIT_SECONDS)
 
@@ -242,12 +240,6 @@ def report_failed_saves(draft: PlanBuilder) -> None:
         _report_failed_save(draft, failed)
 
 
-def report_overdue_save(draft: PlanBuilder, attempt: int) -> None:
-    """Warn that an attempt's workers, whose exit codes were not observed, outlasted their grace period."""
-    cause = "the workers had not exited at the end of their grace period, when they are killed"
-    _report_failed_save(draft, _FailedSave(attempt, cause, _more_time(draft)))
-
-
 def expect_no_save(draft: PlanBuilder) -> None:
     """Record that the current workers have crashed or hung, so that their failure to save is not reported."""
     update_group(draft, unsaved_attempt=draft.history(0).attempts, awaits_save_error=False)
@@ -256,7 +248,7 @@ def expect_no_save(draft: PlanBuilder) -> None:
 def _find_failed_save(draft: PlanBuilder, worker: Replica) -> _FailedSave | None:
     attempt = worker.id.attempt
     who = name_of(worker.id)
-    if (reported := worker.save_failure) is not None and worker.phase == "Exited":
+    if (reported := parse_save_failure(worker.message)) is not None and worker.phase == "Exited":
         return _FailedSave(attempt, reported.cause, _CORRECT_THE_ERROR, is_consequence=reported.lost_a_peer)
     if not _should_have_saved(draft, worker):
         return None

@@ -45,10 +45,6 @@ def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
         request = None
     if request is not None:
         stragglers.cancel_replacement(draft, request.cause)
-    _move_with_new_pods(draft, request)
-
-
-def _move_with_new_pods(draft: PlanBuilder, request: MoveRequest | None) -> None:
     current = draft.status.group.replacement
     if current is not None and current.purpose != "Notice":
         return

@@ -72,12 +72,9 @@ def _why_not_now(draft: PlanBuilder) -> str:
     if why := why_no_restart(draft, counts=replacement_counts(draft)):
         return why
     # In a queue, each of them costs a restart, and the job gains nothing before the last one has moved.
-    slow_workers = (
-        len(straggler_ranks(draft.status))
-        if draft.observed.has_queue_quota and replacement_counts(draft)
-        else 0
-    )
-    if slow_workers > 1 and slow_workers >= restarts_left(draft):
+    each_counts = draft.observed.has_queue_quota and replacement_counts(draft)
+    slow_workers = len(straggler_ranks(draft.status))
+    if each_counts and slow_workers > 1 and slow_workers >= restarts_left(draft):
         return f"moving {slow_workers} workers one at a time would use up spec.runPolicy.backoffLimit"
     if reasons.PROGRAM_EDITED in draft.status.remarked:
         return "they could not start again, because a file that the script reads was edited"
@@ -113,9 +110,8 @@ def _with_pods(draft: PlanBuilder, replacement: Replacement) -> Replacement:
     """Add the new pods, those of the slowest workers first, because there may not be room for all."""
     slowdowns = _slowdowns(draft)
     pods = replacement_pods.with_pods(draft, replacement).pods
-    return structs.replace(
-        replacement, pods=tuple(sorted(pods, key=lambda pod: -slowdowns.get(pod.rank, 1.0)))
-    )
+    slowest_first = sorted(pods, key=lambda pod: -slowdowns.get(pod.rank, 1.0))
+    return structs.replace(replacement, pods=tuple(slowest_first))
 
 
 def cancel_replacement(

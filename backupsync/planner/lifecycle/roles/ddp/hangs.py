@@ -60,11 +60,7 @@ def silence_limit(draft: PlanBuilder) -> float:
 
 def silent_workers(draft: PlanBuilder) -> dict[ReplicaId, float]:
     """Return for how many seconds each unresponsive worker has been silent, unless it has finished."""
-    silences = {
-        replica.id: member.silent_seconds
-        for replica, member in running_workers(draft)
-        if member.silent_seconds
-    }
+    silences = {pod.id: m.silent_seconds for pod, m in running_workers(draft) if m.silent_seconds}
     unanswered_seconds = draft.now - (draft.status.aggregator.history.lost_since or draft.now)
     silences |= dict.fromkeys(_lost_with_aggregator(draft), unanswered_seconds)
     return {id_: seconds for id_, seconds in silences.items() if id_.rank not in draft.status.group.finished}

@@ -216,9 +216,8 @@ def start_workers(draft: PlanBuilder) -> None:
         if not last_attempt_of(draft, pod.id):
             draft.stop(pod, "it is no longer needed as a replacement")
         else:
-            draft.stop(
-                pod, "all workers restart", 0.0 if pod.id.rank in group.abandoned else grace_seconds(draft)
-            )
+            seconds = 0.0 if pod.id.rank in group.abandoned else grace_seconds(draft)
+            draft.stop(pod, "all workers restart", seconds)
     for worker in draft.status.workers:
         if worker.candidate and not worker.seen:
             start(draft, worker)

@@ -15,6 +15,7 @@ from backupsync.planner.lifecycle.state.descriptions import (
 )
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.observed import NODE_RESTARTED, Replica, ReplicaId
+from backupsync.planner.lifecycle.types.replica_messages import error_digest
 from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.runtime.exit_codes import Exit, ExitKind
 
@@ -83,10 +84,9 @@ def _check_stopped_worker(
         return  # it crashed before joining, so it did not hang
     elif replica.message.strip() and draft.observed.uses_pods:  # a local process keeps its log file
         who = name_of(replica.id) + on_node(replica.node)
-        message = f"{who} hung and its pod was deleted; its log ends with: "
-        draft.emit_event(
-            "Warning", reasons.WORKER_HUNG, message + location_first(replica.message.strip()[-MESSAGE_LIMIT:])
-        )
+        log = location_first(replica.message.strip()[-MESSAGE_LIMIT:])
+        message = f"{who} hung and its pod was deleted; its log ends with: {log}"
+        draft.emit_event("Warning", reasons.WORKER_HUNG, message)
 
 
 def _crashed(replica: Replica) -> bool:
@@ -128,19 +128,16 @@ def record_program_error(draft: PlanBuilder, member: MemberIntent, replica: Repl
 
     That takes the same error twice before the job's first gradient. After that, only `backoffLimit` applies.
     """
-    if replica.exit_code != Exit.BROKEN or not replica.message.strip() or _has_computed_gradient(draft):
+    has_gradient = draft.status.begun or any(history.commits_seen for history in draft.status.ranks)
+    if replica.exit_code != Exit.BROKEN or not replica.message.strip() or has_gradient:
         return False
     previous_fault = draft.status.fault
-    fault = replica.error_digest
+    fault = error_digest(replica.message)
     draft.update(fault=fault)
     # Workers that start together can interfere, for example by downloading the same data. So a worker that
     # never joined counts only if it has already been restarted.
     conclusive = member.joined or draft.history(member.rank).crashes > 0
     return fault == previous_fault and conclusive and not _others_starting(draft, member)
-
-
-def _has_computed_gradient(draft: PlanBuilder) -> bool:
-    return draft.status.begun or any(history.commits_seen for history in draft.status.ranks)
 
 
 def _others_starting(draft: PlanBuilder, member: MemberIntent) -> bool:

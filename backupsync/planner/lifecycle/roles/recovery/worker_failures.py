@@ -124,9 +124,8 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
     elif replica.starts < member.starts and not draft.observed.uses_pods:
         draft.note(f"{name_of(replica.id)} will restart in place")
     elif _wait_for_end_of_loop(draft, member, replica):
-        draft.note(
-            f"{name_of(replica.id)} has exited; the job is asking the aggregator whether training is over"
-        )
+        name = name_of(replica.id)
+        draft.note(f"{name} has exited; the job is asking the aggregator whether training is over")
     else:
         _handle_exit(draft, member, replica)
 
@@ -237,9 +236,8 @@ def _handle_restarted(draft: PlanBuilder, member: MemberIntent, replica: Replica
     started = structs.replace(member, starts=replica.starts)
     draft.replace_member(member, started)
     draft.update_history(member.rank, lost_since=None)  # the unresponsive process is gone
-    _count_restart(
-        draft, member, replica, f"was restarted in place after a crash (restart number {replica.starts})"
-    )
+    as_crash = f"was restarted in place after a crash (restart number {replica.starts})"
+    _count_restart(draft, member, replica, as_crash)
     if not draft.finished:
         _handle_unresponsive(draft, started, replica)
 
@@ -254,20 +252,18 @@ def _count_restart(draft: PlanBuilder, member: MemberIntent, replica: Replica, a
     if _restart_requested(draft, member):
         draft.emit_event("Normal", reasons.WORKER_RESTARTED, f"{name_of(replica.id)} restarts as requested")
     elif failures.record(draft, member.id, as_crash, describe_exit(replica), "crash"):
-        draft.emit_event(
-            "Warning", reasons.WORKER_CRASHED, failures.describe(draft, member.id, as_crash, "crash")
-        )
+        message = failures.describe(draft, member.id, as_crash, "crash")
+        draft.emit_event("Warning", reasons.WORKER_CRASHED, message)
 
 
 def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
     if draft.observed.uses_pods:  # a finished pod cannot restart, so start a new attempt
-        requested = _restart_requested(draft, member)
-        message = (
-            "it was asked to restart, and signalled that with exit code 75"
-            if requested
-            else "it used exit code 75 without a restart request"
-        )
-        _replace(draft, member, "exited in order to restart", message, "loss" if requested else "crash")
+        what = "exited in order to restart"
+        if _restart_requested(draft, member):
+            detail = "it was asked to restart, and signalled that with exit code 75"
+            _replace(draft, member, what, detail, "loss")
+        else:
+            _replace(draft, member, what, "it used exit code 75 without a restart request", "crash")
         return
     draft.replace_member(member, structs.replace(member, starts=replica.starts + 1))
     _count_restart(draft, member, replica, "exited with code 75 without a restart request")

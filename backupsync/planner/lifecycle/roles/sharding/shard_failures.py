@@ -46,9 +46,8 @@ def _took_over(draft: PlanBuilder, candidate: ShardIntent, shard: ShardIntent) -
     old_state = draft.shard_states.get(shard.id)
     new_state = draft.shard_states.get(candidate.id, "Waiting")
     # Copies move one by one, so the old shard may still hold one that a lost candidate never received.
-    return (
-        fenced or (new_state != "Waiting" and old_state is None) or (new_state, old_state) == ("Live", "Lost")
-    )
+    has_all_copies = new_state != "Waiting" and old_state is None
+    return fenced or has_all_copies or (new_state, old_state) == ("Live", "Lost")
 
 
 def _check_shard(draft: PlanBuilder, shard: ShardIntent) -> None:
@@ -112,9 +111,8 @@ def _await_return(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> N
         draft.note(f"{name_of(shard.id)} is silent, and is kept because it may return with its weights")
     elif is_aggregator_cut_off(draft, draft.aggregator.shard_silence):
         where = on_node(failures.node_of(draft, draft.aggregator_id))
-        _replace(
-            draft, shard, "was lost", f"the aggregator{where} was cut off for over {timeout:g} s", "loss"
-        )
+        detail = f"the aggregator{where} was cut off for over {timeout:g} s"
+        _replace(draft, shard, "was lost", detail, "loss")
     else:
         _replace_lost(draft, shard, replica, f"it stayed silent during a wait of {timeout:g} s")
 
@@ -131,10 +129,8 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
     if draft.wait_until(since + timeout):
         draft.note(f"{name_of(shard.id)} is running but is not connected to the aggregator")
     elif state == "Lost":
-        detail = next(
-            (s.detail for s in agg.shards if (s.index, s.attempt) == (shard.index, shard.attempt)), ""
-        )
-        _replace_lost(draft, shard, replica, detail or agg.message)
+        details = (s.detail for s in agg.shards if (s.index, s.attempt) == (shard.index, shard.attempt))
+        _replace_lost(draft, shard, replica, next(details, "") or agg.message)
     else:
         detail = (
             f"it has not connected to the aggregator within {timeout:g} s; check its log and the network, or "

@@ -8,7 +8,7 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
-from backupsync.planner.lifecycle.roles.recovery.failures import lost_timeout
+from backupsync.planner.lifecycle.roles.recovery.failures import lost_timeout, node_of
 from backupsync.planner.lifecycle.roles.sharding.shard_nodes import workers_per_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.observed import Replica, ReplicaId
@@ -85,7 +85,7 @@ def _servers(parts: Sequence[PartStatus]) -> str:
 
 def is_aggregator_cut_off(draft: PlanBuilder, silence: ShardSilence) -> bool:
     """Whether the aggregator seems cut off, because all shards on two or more other nodes are silent."""
-    own_node = _aggregator_node(draft)
+    own_node = node_of(draft, draft.aggregator_id)
     silent = _silent_pods(draft, silence)
     connected = (pod for pod in draft.running_replicas("shard") if pod.id in draft.shard_states)
     elsewhere = [pod for pod in connected if pod.node != own_node and draft.shard_states[pod.id] != "Lost"]
@@ -127,7 +127,7 @@ def report_silence(draft: PlanBuilder, before: ShardSilence | None) -> None:
 
 
 def _describe_cause(draft: PlanBuilder, silence: ShardSilence) -> str:
-    own_node = _aggregator_node(draft)
+    own_node = node_of(draft, draft.aggregator_id)
     if is_aggregator_cut_off(draft, silence):
         return f"the aggregator's node {own_node} was cut off, as all shards elsewhere fell silent at once"
     indexes = sorted({index for index, _ in silence.shards})
@@ -141,8 +141,3 @@ def _describe_cause(draft: PlanBuilder, silence: ShardSilence) -> str:
 def _silent_pods(draft: PlanBuilder, silence: ShardSilence) -> list[Replica]:
     pods = (draft.replicas.get(ReplicaId("shard", *pair)) for pair in silence.shards)
     return [pod for pod in pods if pod is not None]
-
-
-def _aggregator_node(draft: PlanBuilder) -> str:
-    replica = draft.replicas.get(draft.aggregator_id)
-    return "" if replica is None else replica.node
