@@ -58,16 +58,13 @@ class Stage(Enum):
     REQUESTED = auto()
     """The pod has been neither rejected, scheduled nor found unschedulable yet."""
     REFUSED = auto()
-    """The API server has rejected the request to create the replacement pod."""
     UNSCHEDULED = auto()
-    """The scheduler has found no node for the replacement pod."""
     STARTING = auto()
     """The replacement pod has a node, and pulls its image or runs its init containers."""
     LOADING = auto()
     """The pod is running, and prepares to take over, for example by loading the program."""
     READY = auto()
     BROKEN = auto()
-    """The replacement pod has failed, and will never take over from the old one."""
 
     @property
     def has_no_node(self) -> bool:
@@ -251,7 +248,6 @@ class BudgetRefusal(NamedTuple):
 
     field: Literal["perRank", "perJob", "cooldown"]
     used: int
-    """The number of recent replacements that count against the limit named in `field`."""
     until: float = math.inf
     """When the rank's cooldown ends; infinity for a used-up budget."""
 

@@ -75,7 +75,6 @@ def needs_an_edit(message: str) -> bool:
 
 
 def _exceeds_limit(message: str, amount: Literal["requested", "used"]) -> bool:
-    """Whether the requested or the used amount alone is above the quota."""
     amounts = _AMOUNTS.search(message)
     if amounts is None:
         return False

@@ -220,7 +220,6 @@ class Operator:
             await asyncio.sleep(seconds / 4)
 
     async def _wait_for_shutdown(self, running: set["asyncio.Task[None]"]) -> None:
-        """Wait for a shutdown request. Raises if a component stops before that."""
         stopped = asyncio.create_task(self._stop.wait(), name="stop")
         try:
             done, _ = await asyncio.wait({*running, stopped}, return_when=asyncio.FIRST_COMPLETED)
@@ -269,7 +268,6 @@ class Operator:
 
 
 async def _crd_problem(api: Api, namespace: str | None) -> str:
-    """Return why jobs cannot be listed in a namespace (None: cluster-wide), or an empty string."""
     try:
         is_served = await api.served(JOBS, namespace)
     except ApiError as error:

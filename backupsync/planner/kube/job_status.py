@@ -221,7 +221,6 @@ def _ranks(memory: JobStatus, view: JobObservation) -> list[dict[str, Any]]:
 
 
 def _lost_seconds(memory: JobStatus, verdict: WorkerHealth) -> float | None:
-    """Return a worker's lost time from its verdict or, under the rule Threshold, from the last progress."""
     if verdict.lost_seconds is not None:
         return round(verdict.lost_seconds, 1)
     breakdown = memory.progress.time_breakdown if memory.progress is not None else None
@@ -295,7 +294,6 @@ def live_shards(memory: JobStatus) -> list[ShardStatus]:
 
 
 def _replica_fields(view: JobObservation, id_: ReplicaId, history: RankHistory) -> dict[str, Any]:
-    """Return the fields that describe one worker or shard in a job's `status`."""
     phase, pod, node = _pod(view, id_)
     return {
         "attempt": id_.attempt,
@@ -309,7 +307,6 @@ def _replica_fields(view: JobObservation, id_: ReplicaId, history: RankHistory) 
 
 
 def _pod(view: JobObservation, id_: ReplicaId) -> tuple[str, str, str]:
-    """Return the phase, name and node of a replica's pod, or ("Absent", "", "") if it has none."""
     replica = next((r for r in view.replicas if r.id == id_), None)
     if replica is None:
         return "Absent", "", ""

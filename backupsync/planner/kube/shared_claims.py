@@ -63,7 +63,6 @@ class Conflict(NamedTuple):
     volume: UserVolume
     new_volume: str
     is_chosen: bool
-    """Whether the user has chosen to run without `fsGroup`."""
 
 
 def attach_read_only(pod_spec: dict[str, Any]) -> None:
@@ -196,7 +195,6 @@ def _sets_fs_group(job: BackupSyncJob, role: Role) -> bool:
 
 
 def _inherits_fs_group(job: BackupSyncJob, role: Role) -> bool:
-    """Whether a role's pods take their `fsGroup` from the template of the checkpoints' writer."""
     writer = checkpoint_location(job, "").role
     has_own_context = role == "shard" and "securityContext" in pod_spec_of(job, role)
     inherits = role != writer and writes_checkpoints(job, role) and not has_own_context
@@ -219,7 +217,6 @@ def _mounts(pod_spec: Mapping[str, Any]) -> Iterator[tuple[UserVolume, bool]]:
 
 
 def _mounted(pod_spec: Mapping[str, Any]) -> Iterator[tuple[Mapping[str, Any], Mapping[str, Any]]]:
-    """Yield each mount of a pod's containers, after its volume."""
     containers = (*list_at(pod_spec, "containers"), *list_at(pod_spec, "initContainers"))
     mounts = [mount for container in containers for mount in list_at(container, "volumeMounts")]
     for volume in list_at(pod_spec, "volumes"):

@@ -40,11 +40,9 @@ class StoredSuspicion(Struct, frozen=True, kw_only=True, omit_defaults=True, ren
     uid: str
     """The job's Kubernetes UID or, if the job was restored from a backup, that of the original job."""
     found_at: _UnixTime
-    """The Unix time of the latest evidence that the node is slow or faulty."""
     expires_at: _UnixTime
     evidence: str = ""
     annotates_node: bool = False
-    """Whether the job sets `stragglers.annotateNodes`, which asks for the suspected Node to be annotated."""
 
 
 class MalformedAnnotation(BackupSyncError):  # noqa: N818 -- a state

@@ -128,7 +128,6 @@ def check_fields(job: BackupSyncJob) -> tuple[list[Problem], list[str]]:
 
 
 def _invalid_quantities(at: str, given: Any) -> Iterator[Problem]:
-    """Yield the resource requests and limits at or below the path `at` that are not quantities."""
     if isinstance(given, list):
         for index, item in enumerate(given):
             yield from _invalid_quantities(f"{at}[{index}]", item)
@@ -170,7 +169,7 @@ def template_warnings(job: BackupSyncJob) -> Iterator[Remark]:
         return
     yield from claimed_gpu_warnings(job.spec, container_of(job, "worker"))
     for role in _ROLES:
-        yield from capability_warnings(role, container_of(job, role), user_of(job, role).get("runAsUser"))
+        yield from _capability_warnings(role, container_of(job, role), user_of(job, role).get("runAsUser"))
         if suspects := _misnamed(job, role):
             yield Remark(
                 reasons.CONTAINER_MISNAMED,
@@ -321,8 +320,7 @@ def claimed_gpu_warnings(spec: JobSpec, container: Mapping[str, Any]) -> Iterato
     )
 
 
-def capability_warnings(role: str, container: Mapping[str, Any], user: object) -> Iterator[Remark]:
-    """Warn if a container adds IPC_LOCK or is privileged, but its runAsUser `user` is not root."""
+def _capability_warnings(role: str, container: Mapping[str, Any], user: object) -> Iterator[Remark]:
     security = container.get("securityContext")
     added = (str(name).upper() for name in list_at(security, "capabilities", "add"))
     if any(name in _LOCKING_CAPABILITIES for name in added):

@@ -51,7 +51,7 @@ def plan(job: BackupSyncJob, observed: Observed, status: JobStatus, now: float) 
     Call this on every change, and after `requeue_after` at the latest. Persist `Plan.status`, then execute
     `Plan.actions` in order. Actions are level-triggered, so a lost action is planned again.
     """
-    status = correct_clock_skew(status, now)
+    status = _correct_clock_skew(status, now)
     draft = PlanBuilder(job, observed, status, now, job_kind(job.spec))
     if job.spec.run_policy.managed_by not in (None, MANAGER):
         return _ignore(draft)
@@ -122,7 +122,7 @@ def must_persist(old: JobStatus, new: JobStatus) -> bool:
     return without_volatile(old) != without_volatile(new)
 
 
-def correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
+def _correct_clock_skew(status: JobStatus, now: float) -> JobStatus:
     """Shift the timestamps back if the clock is behind the last plan's, as a new operator's may be."""
     if status.observed_at is None or status.observed_at <= now:
         return status
@@ -138,7 +138,6 @@ def _ignore(draft: PlanBuilder) -> Plan:
 
 
 def _record_active_time(draft: PlanBuilder) -> None:
-    """Add the time since the last plan to the active time, which `activeDeadlineSeconds` limits."""
     status = draft.status
     # A job whose replicas went down together with its backend has not trained meanwhile.
     any_running = any(r.phase != "Exited" and r.id.role != "shard" for r in draft.observed.replicas)

@@ -137,13 +137,12 @@ def _take_window(
 def _apply_threshold_rule(
     ctx: Context, stored: StragglerHistory, counted: StragglerHistory, *, is_new_window: bool, may_act: bool
 ) -> RuleResult:
-    """Apply the rule Threshold. `counted` is the `stored` history with the latest window added."""
     verdicts = {reading.member.rank: diagnose(ctx, reading) for reading in ctx.readings}
     history = with_suspicions(ctx.job, stored, counted, ctx.now, verdicts)
     candidates = threshold_candidates(ctx, verdicts)
     return RuleResult(
         verdicts=verdicts,
-        events=list(rank_events(stored, history, verdicts)),
+        events=list(_rank_events(stored, history, verdicts)),
         decision=decide(ctx, candidates, history, may_act=may_act and is_new_window),
         is_fresh=is_new_window,
     )
@@ -152,13 +151,12 @@ def _apply_threshold_rule(
 def _report(
     ctx: Context, samples: Samples, outcome: Outcome, result: RuleResult, why_breaker_opens: str
 ) -> Assessment:
-    """Add the job's events and conditions to the rule's result, and why each straggler stays."""
     decision = result.decision
     history, one_time_events = _one_time_events(ctx, decision.history)
     events = list(outcome.notices)
     events += result.events
-    events += follows_rank_events(ctx, outcome.history, history)
-    events += breaker_events(outcome.history, history, why_breaker_opens)
+    events += _follows_rank_events(ctx, outcome.history, history)
+    events += _breaker_events(outcome.history, history, why_breaker_opens)
     events += one_time_events
     events += decision.notices
     verdicts = dict(result.verdicts)
@@ -178,7 +176,6 @@ def _report(
 
 
 def _unassessed(job: JobView, outcome: Outcome, guard: str, why: str, samples: Samples) -> Assessment:
-    """Return an assessment in which every worker is `Uncertain`, and known stragglers get `guard`."""
     records = _records_by_rank(outcome.history)
     verdicts = {}
     for rank, member in sorted(assessed_members(job).items()):
@@ -212,7 +209,6 @@ def _records_by_rank(history: StragglerHistory) -> dict[int, RankRecord]:
 
 
 def _one_time_events(ctx: Context, history: StragglerHistory) -> tuple[StragglerHistory, list[Event]]:
-    """Return the once-per-job events that are due, with the history that records them."""
     events = []
     for event in _job_events(ctx.spec, ctx.job, history, ctx.windows_left):
         if event.reason not in history.told:
@@ -252,10 +248,9 @@ def _metrics_condition(samples: Samples, rule: StragglerRule) -> Condition:
     return Condition(type="MetricsAvailable", status="True", reason=reason, message=message)
 
 
-def rank_events(
+def _rank_events(
     before: StragglerHistory, after: StragglerHistory, verdicts: Mapping[int, WorkerHealth]
 ) -> Iterator[Event]:
-    """Under the rule Threshold, yield an event for each worker that has become slow or has recovered."""
     earlier_records = _records_by_rank(before)
     for record in after.ranks:
         earlier = earlier_records.get(record.rank, RankRecord(rank=record.rank, attempt=0))
@@ -269,8 +264,7 @@ def rank_events(
             yield Event(kind="Normal", reason=reasons.STRAGGLER_RECOVERED, message=f"{who}: {verdict.reason}")
 
 
-def follows_rank_events(ctx: Context, before: StragglerHistory, after: StragglerHistory) -> Iterator[Event]:
-    """Yield a warning for each worker that has just turned out to be slow on a second node too."""
+def _follows_rank_events(ctx: Context, before: StragglerHistory, after: StragglerHistory) -> Iterator[Event]:
     reported_ranks = {record.rank for record in before.ranks if len(record.places) > 1}
     for record in after.ranks:
         if len(record.places) > 1 and record.rank not in reported_ranks:
@@ -287,8 +281,7 @@ def follows_rank_events(ctx: Context, before: StragglerHistory, after: Straggler
             yield Event(kind="Warning", reason=reasons.STRAGGLER_FOLLOWS_RANK, message=message)
 
 
-def breaker_events(before: StragglerHistory, after: StragglerHistory, why: str) -> Iterator[Event]:
-    """Yield an event if the job-wide slowdown that `why` describes has begun or ended."""
+def _breaker_events(before: StragglerHistory, after: StragglerHistory, why: str) -> Iterator[Event]:
     if after.breaker_open and not before.breaker_open:
         message = f"{why}, so no straggler is restarted or replaced until the job-wide slowdown ends"
         yield Event(kind="Warning", reason=reasons.STRAGGLERS_JOB_WIDE, message=message)
@@ -300,7 +293,6 @@ def breaker_events(before: StragglerHistory, after: StragglerHistory, why: str) 
 def _job_events(
     spec: StragglerSpec, job: JobView, history: StragglerHistory, windows_left: float | None
 ) -> Iterator[Event]:
-    """Yield the events that the job is too short or that its workers compete for CPU."""
     needed = windows_needed(spec, job.backups)
     is_short = windows_left is not None and history.windows + windows_left < needed
     if is_short and job.rule is StragglerRule.THRESHOLD:

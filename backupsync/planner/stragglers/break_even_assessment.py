@@ -54,7 +54,7 @@ def apply_break_even_rule(
     records.update_job(stored, verdicts)
 
     is_fresh = is_new_window or records.is_new_block
-    candidates = break_even_candidates(records, verdicts)
+    candidates = _break_even_candidates(records, verdicts)
     decision = decide(records.context, candidates, records.history, may_act=may_act and is_fresh)
     if decision.remedy is not None and not decision.remedy.dry:
         records.begin_follow_ups(decision.remedy, decision.history)
@@ -64,7 +64,6 @@ def apply_break_even_rule(
 
 
 def _health(records: BreakEvenRecords, reading: Reading) -> WorkerHealth:
-    """Return a worker's health by its lost time, or by the thresholds if only they find it slow."""
     ctx = records.context
     member = reading.member
     worker = records.slow_workers.get(member.rank)
@@ -97,7 +96,9 @@ def _health(records: BreakEvenRecords, reading: Reading) -> WorkerHealth:
     return WorkerHealth(rank=member.rank, attempt=member.attempt, state=state, ratio=ratio, reason=reason)
 
 
-def break_even_candidates(records: BreakEvenRecords, verdicts: Mapping[int, WorkerHealth]) -> list[Candidate]:
+def _break_even_candidates(
+    records: BreakEvenRecords, verdicts: Mapping[int, WorkerHealth]
+) -> list[Candidate]:
     """Return the workers that are due, first those that exceed the thresholds. Guards may still keep them."""
     ctx = records.context
     candidates: dict[int, Candidate] = {}
@@ -160,7 +161,6 @@ def _confirmed_workers(records: BreakEvenRecords) -> tuple[list[SlowWorker], lis
 def _due(
     records: BreakEvenRecords, workers: Sequence[SlowWorker], verdicts: Mapping[int, WorkerHealth]
 ) -> Iterator[Candidate]:
-    """Yield a candidate for each worker whose group's lost time outweighs the price."""
     for group in break_even.due_groups(records.context.job, workers, records.price):
         loss_rate = break_even.loss_rate(group)
         together = ""

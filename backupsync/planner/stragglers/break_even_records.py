@@ -203,7 +203,6 @@ class BreakEvenRecords:
         self._state = structs.replace(self._state, failures=failures, price=price)
 
     def _check(self, follow_up: FollowUp) -> None:
-        """Check whether an earlier remediation has helped, and add an event once that is known."""
         rank = follow_up.rank
         reading = self.readings.get(rank)
         if reading is None and rank < self._ctx.job.workers + self._ctx.job.backups:
@@ -241,7 +240,6 @@ class BreakEvenRecords:
         return measure is None or measure.slow
 
     def _successors(self, follow_up: FollowUp) -> list[int]:
-        """Return the ranks whose speed shows whether a remediation has helped."""
         job = self._ctx.job
         # In a queued job, the other workers on that node are only waiting for their turn.
         may_inherit = job.restarts_all and not job.is_queued and bool(follow_up.node)
@@ -327,7 +325,6 @@ class BreakEvenRecords:
         self._state = structs.replace(self._state, slow_since=mark)
 
     def _end_needless_wait(self) -> None:
-        """Clear the note that replacements wait for room in the cluster, if none is wanted any more."""
         has_stragglers = any(record.told for record in self.ranks.values())
         is_enforcing = self._ctx.spec.mode is StragglerMode.ENFORCE and not self._ctx.job.paused
         if self._history.under_way is None and not (has_stragglers and is_enforcing):

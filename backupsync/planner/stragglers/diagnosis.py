@@ -41,9 +41,7 @@ class Context(Struct, frozen=True, kw_only=True):
     readings: Sequence[Reading]
     records: Mapping[int, RankRecord]
     windows_left: float | None
-    """The number of windows until training ends; None if unknown."""
     all_slow: bool
-    """Whether the whole job is slow, so that a straggler can match its peers without having recovered."""
     now: float
     fault_domains: Mapping[int, str]
     lost_seconds: Mapping[int, float] = {}
@@ -87,7 +85,6 @@ def diagnose(ctx: Context, reading: Reading) -> WorkerHealth:
 
 
 def _diagnose_unmeasured(ctx: Context, reading: Reading, record: RankRecord | None) -> WorkerHealth:
-    """Diagnose a worker that is warming up, has no usable metrics, or has too few peers to compare with."""
     spec = ctx.spec
     base = WorkerHealth(
         rank=reading.member.rank,
@@ -127,7 +124,6 @@ def _diagnose_unmeasured(ctx: Context, reading: Reading, record: RankRecord | No
 def _diagnose_straggler(
     ctx: Context, reading: Reading, record: RankRecord, measure: Measurement, base: WorkerHealth
 ) -> WorkerHealth:
-    """Diagnose a straggler that has not recovered. `base` is its diagnosis if it were healthy."""
     if ctx.all_slow and is_inconclusive(measure, record):
         text = (
             f"{base.reason}; it stays a straggler because all workers are slow now (its peers took "
@@ -227,7 +223,6 @@ def _contention_ratio(sample: WorkerSample) -> float | None:
 
 
 def _phase_furthest_behind(sample: WorkerSample, peers: Sequence[WorkerSample]) -> tuple[Cause, str]:
-    """Return the phase of a step in which a worker is most seconds behind its peers, and a description."""
     parts: tuple[tuple[Cause, float | None, list[float]], ...] = (
         ("compute", sample.compute_p50, _finite(peer.compute_p50 for peer in peers)),
         ("data", sample.data_p50, _finite(peer.data_p50 for peer in peers)),

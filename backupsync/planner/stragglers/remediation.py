@@ -241,7 +241,6 @@ def _job_wide_slowdown(
 def _update_baseline(
     samples: Samples, window: WindowView, history: StragglerHistory, *, slowed: bool
 ) -> StragglerHistory:
-    """Average the window into the usual iteration time, unless it has a slow worker."""
     if window.slow or not window.measures or not _is_time(samples.iteration_p50):
         return history
     if slowed:
@@ -262,7 +261,6 @@ class Decision(Outcome, frozen=True, kw_only=True):
     """The restart or replacement that one assessment has chosen, if any, and why other stragglers stay."""
 
     refusals: Mapping[int, GuardRefusal]
-    """By rank, why a straggler is not restarted or replaced now."""
 
 
 class RuleResult(Struct, frozen=True, kw_only=True):
@@ -309,7 +307,6 @@ def decide(
 def _refusal_event(
     ctx: Context, history: StragglerHistory, candidate: Candidate, refusal: GuardRefusal
 ) -> Event | None:
-    """Return the event, once for each straggler, that a used-up budget or mode Observe keeps it."""
     rank = candidate.rank
     if refusal.guard.endswith("Budget") and not _was_reported(history, rank, _BUDGET):
         return Event(kind="Warning", reason=_BUDGET, message=f"worker {rank}: {refusal.reason}")
@@ -339,7 +336,6 @@ def threshold_candidates(ctx: Context, verdicts: Mapping[int, WorkerHealth]) -> 
 
 
 def _warm_up_guard(ctx: Context) -> GuardRefusal | None:
-    """Refuse a remediation if training ends before a new process would have warmed up."""
     windows = ctx.windows_left
     if windows is None or windows >= ctx.spec.warm_up_windows:
         return None

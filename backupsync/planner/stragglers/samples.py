@@ -87,7 +87,6 @@ class Samples(Struct, frozen=True, kw_only=True):
     window_iterations: int = 0
     window_seconds: float = 0.0
     iteration_p50: float = 0.0
-    """Median iteration time in seconds; 0 if unknown."""
     epoch: int = 0
     workers: tuple[WorkerSample, ...] = ()
     blocks: int = 0
@@ -97,9 +96,7 @@ class Samples(Struct, frozen=True, kw_only=True):
     examples: float = 0.0
     """The number of training examples in the updates that the current aggregator process has applied."""
     problem: str = ""
-    """A message that says why these metrics are unusable; empty if they are usable."""
     reason: reasons.Reason = reasons.NONE
-    """The reason that the job's condition gives for `problem`."""
 
     @property
     def iteration_mean(self) -> float:
@@ -215,7 +212,6 @@ def _read(scraped: list[Series], epoch: int, newest: float) -> Samples:
 
 
 def _slow_worker(pair: Pair, cause: str, values: Mapping[str, float]) -> SlowWorker | None:
-    """Build the record of a slow worker from its metrics; None if they are incomplete or invalid."""
     slowdown = _positive(values.get("slowdown_ratio"))
     seconds = _amount(values.get("slow_seconds"))
     lost_seconds = _amount(values.get("lost_seconds"))
@@ -259,7 +255,6 @@ def _read_window(
 
 
 def _worker(pair: Pair, values: Mapping[str, float]) -> WorkerSample | None:
-    """Parse one worker's metrics, or return None if they lack the window number or the restart count."""
     window = _count(values.get("window_id", math.nan))
     start = _count(values.get("start", math.nan))
     if not window or start is None:

@@ -166,7 +166,6 @@ def _with_progress(surge: RemediationRecord, starting: Sequence[MemberView], now
 
 
 def _note_wait(history: StragglerHistory, pods: _NewPods) -> tuple[StragglerHistory, list[Event]]:
-    """Record what the new pods wait for, with one event per wait, however often they are retried."""
     wait = RoomWait() if pods.training else history.break_even.room_wait
     waiting = next((pod for pod in pods.starting if pod.waits_for), None)
     notices = []

@@ -54,7 +54,6 @@ class JobView(Struct, frozen=True, kw_only=True):
     """The number of backup workers with which the job trains now, which may differ from that in its spec."""
     members: tuple[MemberView, ...] = ()
     paused: bool = False
-    """Whether the annotation backupsync.dev/pause-stragglers has paused remediations."""
     progress_phase: str = "Training"
     """Stragglers are detected in Training and Evaluating, and remediated only in Training."""
     silent: bool = False
@@ -65,9 +64,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     nodes_known: bool = True
     """Whether the workers are pods, whose nodes are known; False in a local run."""
     suspect_nodes: tuple[str, ...] = ()
-    """The nodes that any of the operator's jobs has recently found slow."""
     single_node: bool = False
-    """Whether the cluster has only one node for jobs, so a replacement cannot avoid it."""
     is_queued: bool = False
     """Whether Kueue has admitted the job, which may therefore run only one extra pod at a time."""
     starts_fail: bool = False
@@ -78,7 +75,6 @@ class JobView(Struct, frozen=True, kw_only=True):
     """Why no worker may be restarted or replaced; empty if nothing forbids it."""
     rule: StragglerRule = StragglerRule.THRESHOLD
     start_seconds: float = 0.0
-    """How long the job's pods take to start; 0 if unknown."""
     pull_seconds: float = 0.0
     """The part of `start_seconds` for pulls and init containers, during which training continues."""
 
@@ -141,7 +137,6 @@ class Remediation(Struct, frozen=True, kw_only=True):
     """The nodes for the new pod to avoid: first the straggler's own, then the most suspected."""
     reason: str
     dry: bool = False
-    """Whether the action is only reported and not carried out, as in mode DryRun."""
     others: tuple[int, ...] = ()
     """The other ranks that are replaced together with `rank`, or whose replacements are cancelled."""
     facts: str = ""
@@ -209,7 +204,6 @@ class RemediationRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How often the slow worker had been restarted in its pod when this remediation was decided."""
     at: Timestamp
     others: tuple[tuple[int, int], ...] = ()
-    """The rank and attempt of each other worker that is replaced at the same time."""
     fault_domain: str = ""
     """Only the rule BreakEven sets this."""
     stages_left: int = 0
@@ -316,10 +310,8 @@ class StragglerHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The aggregator that supplied the metrics that were last checked."""
     window_id: int = 0
     windows: int = 0
-    """How many windows have been assessed in total."""
     workers: int = 0
     backups: int = 0
-    """The number of backup workers at the last assessment."""
     ranks: tuple[RankRecord, ...] = ()
     steps: tuple[RemediationRecord, ...] = ()
     under_way: RemediationRecord | None = None
@@ -327,7 +319,6 @@ class StragglerHistory(Struct, frozen=True, kw_only=True, omit_defaults=True):
     baseline: float = 0.0
     """The job's usual median iteration time in seconds; 0 while unknown."""
     baseline_windows: int = 0
-    """How many windows `baseline` is averaged over."""
     breaker_open: bool = False
     breaker_calm: int = 0
     """How many windows in a row have been normal since the breaker opened."""

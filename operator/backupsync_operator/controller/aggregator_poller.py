@@ -38,7 +38,6 @@ class PollTarget(NamedTuple):
     """The address and identity of a job's current aggregator."""
 
     uid: str
-    """The job's uid."""
     epoch: int
     host: str
     token: str
@@ -51,7 +50,6 @@ class PollState:
     """What the polls of a job's aggregator have found."""
 
     latest: AggregatorStatus | None = None
-    """None before the first response, and after `MAX_FAILED_POLLS`."""
     last_answer: AggregatorStatus | None = None
     is_new: bool = False
     """Whether the aggregator has neither responded yet nor failed `MAX_FAILED_POLLS` polls."""
@@ -192,7 +190,6 @@ class _Poller:
         return status
 
     async def _control(self, desired: Desired) -> int:
-        """Send the desired state, and return the HTTP status code."""
         headers = {**self._authorization, "Content-Type": "application/json"}
         body = msgspec.json.encode(desired)
         async with self._session.post(

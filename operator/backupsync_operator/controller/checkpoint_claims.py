@@ -91,7 +91,6 @@ def _was_created_for(claim: Object, uid: str) -> bool:
 
 
 def _differences(existing: Object, wanted: Object) -> Iterator[tuple[str, str]]:
-    """Yield the field and a description of each way in which `existing` falls short of `wanted`."""
     actual = existing["spec"]
     requested = wanted["spec"]
     for field in ("storageClassName", "volumeName", "volumeMode"):

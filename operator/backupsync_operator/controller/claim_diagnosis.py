@@ -200,7 +200,6 @@ def explain_config_map(replica: Replica, spec: Object, namespace: str) -> Replic
 
 
 def _config_map_field(spec: Object, role: Role, volume: str, config_map: str) -> str:
-    """Return the field that gave a role this ConfigMap volume; empty if the operator added it."""
     if value_at(spec, "program", "configMap") == config_map:
         return "spec.program.configMap"
     sources = ("shard", "aggregator") if role == "shard" else (role,)  # a shard inherits volumes

@@ -57,7 +57,7 @@ def template_path(path: str, body: Any, template: Any) -> list[Step] | None:
     return steps
 
 
-def describe_unknown_field(template_field: str, steps: Sequence[Step], kind: str) -> str:
+def _describe_unknown_field(template_field: str, steps: Sequence[Step], kind: str) -> str:
     """Describe the unknown field at `steps` below `template_field`; `kind` is such as PodSpec."""
     path = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in steps)
     part, *below = [step for step in steps if isinstance(step, str)]
@@ -86,7 +86,6 @@ def _walk(path: str, body: Any) -> Iterator[tuple[Step, Any]]:
 
 
 def _template_index(items: list[Any], item_value: Any, index: int) -> int | None:
-    """Return the template's index of the item rendered at `index`; None if the operator added it."""
     # Match by content first, because the operator inserts its own items among the user's.
     if item_value in items:
         return items.index(item_value)
@@ -158,4 +157,4 @@ def _user_field_errors(
         steps = template_path(path, body, template)
         # A field that the operator has added is no error, because an older cluster may drop it.
         if steps is not None:
-            yield describe_unknown_field(template_field, steps, kind)
+            yield _describe_unknown_field(template_field, steps, kind)

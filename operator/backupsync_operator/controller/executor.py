@@ -216,7 +216,6 @@ def rejection_backoff(rejected: int) -> float:
 
 
 def _split_starts(plan: Plan) -> tuple[list[Start], list[Start]]:
-    """Split a plan's pod creations into regular ones, and replacements that start beside an old pod."""
     surging = {member.id for member in plan.status.workers if member.candidate}
     surging |= {shard.id for shard in plan.status.shards if shard.candidate}
     starts = [action for action in plan.actions if isinstance(action, Start)]
@@ -226,7 +225,6 @@ def _split_starts(plan: Plan) -> tuple[list[Start], list[Start]]:
 
 
 def _grace_seconds(action: Stop, context: JobContext) -> float | None:
-    """Return the grace period with which to delete a pod, or None for the pod's own."""
     if action.force:  # only on a lost node
         return 0.0
     if action.grace_seconds <= 0:

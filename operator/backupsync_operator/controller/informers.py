@@ -103,7 +103,7 @@ class OutageLogFilter(logging.Filter):
         return is_new
 
 
-def install_outage_filter() -> None:
+def _install_outage_filter() -> None:
     """Make kopf's loggers log one warning per API outage, and not an error per retry. Idempotent."""
     shared = OutageLogFilter()
     for name in LOGGERS:
@@ -193,7 +193,7 @@ class Informers:
         if scope in self._synced:
             self._synced[scope] = -math.inf
             self.relisted()
-        settings = informer_settings()
+        settings = _informer_settings()
         if scope is not None:
             settings.networking.error_backoffs = _EndlessBackoffs()
         tasks = await kopf.spawn_tasks(
@@ -272,8 +272,6 @@ class _ConnectionInfo(kopf.ConnectionInfo):
 
 
 class _EndlessBackoffs(Iterable[float]):
-    """Backoffs for retrying forever: the last one repeats."""
-
     def __iter__(self) -> Iterator[float]:
         return itertools.chain(BACKOFFS, itertools.repeat(BACKOFFS[-1]))
 
@@ -298,7 +296,7 @@ class _NoDiffStorage(kopf.DiffBaseStorage):
         pass
 
 
-def informer_settings() -> kopf.OperatorSettings:
+def _informer_settings() -> kopf.OperatorSettings:
     """Return settings that make kopf a read-only informer that detects dead watches."""
     settings = kopf.OperatorSettings()
     settings.scanning.disabled = True
@@ -318,5 +316,5 @@ def informer_settings() -> kopf.OperatorSettings:
     for kind in (*CHILDREN, WORKLOADS):
         settings.watching.label_selectors[kind.group, kind.version, kind.plural] = SELECTOR
     logging.getLogger("kopf").setLevel(logging.WARNING)
-    install_outage_filter()
+    _install_outage_filter()
     return settings

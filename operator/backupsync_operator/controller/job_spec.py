@@ -76,7 +76,6 @@ def written_job(resource: Mapping[str, Any]) -> BackupSyncJob:
 
 
 def _cluster_problems(job: BackupSyncJob) -> Iterator[str]:
-    """Yield the problems of settings that are valid locally but not on a cluster."""
     if not job.metadata.name[0].isalpha():
         yield (
             f"metadata.name = {job.metadata.name}: the name must begin with a letter, because the job's "
@@ -208,7 +207,6 @@ async def _migrated_defaults(api: Api, record: JobRecord, job: BackupSyncJob) ->
 
 
 def _launched_spec(pod: Object) -> Mapping[str, Any]:
-    """Return the `spec` in the launch configuration of an aggregator's pod; empty if it has none."""
     containers = list_at(pod, "spec", "containers")
     variables = (
         entry for main in containers if main["name"] == "aggregator" for entry in list_at(main, "env")

@@ -22,7 +22,6 @@ class _Namespace:
     pod_ended_at: float = 0.0
     jobs: dict[str, NamespaceJob] = field(default_factory=dict)
     shares: dict[str, int] = field(default_factory=dict)
-    """Each job's `share_of`, by name."""
 
 
 def share_of(job: NamespaceJob, memory: JobStatus | None) -> int:

@@ -55,7 +55,6 @@ class NetworkPolicies:
         record.policy_obstacle = obstacle
 
     def _obstacle(self, record: JobRecord, context: JobContext) -> str:
-        """Return why a policy does not suit the job's workers; empty if it does."""
         if pod_spec_of(context.job, "worker").get("hostNetwork"):
             return _HOST_NETWORK
         # Only the pods tell, because a label on the namespace can inject the sidecar.
@@ -70,7 +69,6 @@ class NetworkPolicies:
         return _ISTIO if has_sidecar else ""
 
     async def _apply(self, record: JobRecord, wanted: Object) -> None:
-        """Make the job's policy equal to `wanted`, or delete it if that is empty. Raises ApiError."""
         namespace = record.key.namespace
         name = names.network_policy_name(record.key.name, record.uid)
         existing = await self._api.find(NETWORK_POLICIES, namespace, name)

@@ -161,7 +161,6 @@ class JobObserver:
         return structs.replace(observed, replicas=replicas)
 
     def _checkpoint_loss(self, record: JobRecord, place: CheckpointLocation) -> str:
-        """Return a message if the job's checkpoint PVC was deleted or is about to be; otherwise empty."""
         # A suspended job that has trained without a volume gets its first one when it resumes.
         if place.kind != "Claim" or not record.memory.begun or record.memory.aggregator.durable is False:
             return ""
@@ -190,7 +189,6 @@ class JobObserver:
         return self.pollers.state(record.key)
 
     def _samples(self, record: JobRecord, job: BackupSyncJob) -> Samples | None:
-        """Keep polling Prometheus, if any, while the aggregator runs, and return the latest samples."""
         if self.sample_poller is None:
             return None
         pod = self.aggregator_pod(record, record.memory)

@@ -74,7 +74,6 @@ class ProjectUploads:
         return IncompleteUpload(pending.reason, message, pod_observer.EVENT_READ_SECONDS)
 
     async def _start(self, record: JobRecord, context: JobContext) -> IncompleteUpload | None:
-        """Create the PVCs and the upload pod, and return what prevents that, if anything."""
         aggregator = render.pod(context, ReplicaId("aggregator", 0, 1))
         # The checkpoint claim comes first, so that the archive's claim cannot use up its quota.
         claims = filter(None, (render.claim(context), project.archive_claim(context)))

@@ -103,8 +103,6 @@ class _Blocked(NamedTuple):
 
 
 class _Decision(NamedTuple):
-    """The result of the planning step."""
-
     plan: Plan
     context: JobContext
     affects_workload: bool
@@ -214,7 +212,6 @@ class Reconciler:
         return await self._execute(record, observation, decision)
 
     async def _observe(self, record: JobRecord, resource: Object) -> Observation | _Blocked:
-        """Parse the job, reconcile its upload and its Kueue Workload, and collect its observed state."""
         generation = generation_of(resource)
         try:
             written = record.written_job(resource, written_job)
@@ -258,7 +255,6 @@ class Reconciler:
         return _Decision(planned, context, affects_workload(record.memory, planned.status))
 
     async def _store(self, record: JobRecord, observation: Observation, decision: _Decision) -> None:
-        """Write the state that this reconcile has decided into the job's status, metrics and events."""
         observed = observation.observed
         planned = decision.plan
         await self._write_status(record, observed, decision)
@@ -271,7 +267,6 @@ class Reconciler:
     async def _execute(
         self, record: JobRecord, observation: Observation, decision: _Decision
     ) -> float | None:
-        """Carry out the decision, and return the seconds after which to requeue the job, if any."""
         planned = decision.plan
         context = decision.context
         placeholders_after = await self._placeholders.sync(
@@ -298,7 +293,6 @@ class Reconciler:
     # The parts of step 1, observe.
 
     async def _refuse(self, record: JobRecord, generation: int, message: str) -> None:
-        """Report an invalid spec in the job's status, in an event and in its metrics."""
         self._namespaces.update(record.key, None)
         self.progress.drop(record.key)  # its next write would mark the job as accepted again
         if await self._writer.refuse(record, generation, reasons.INVALID_SPEC, message):
@@ -334,13 +328,11 @@ class Reconciler:
         self._events.emit(record.key, record.uid, "Normal", reasons.RESTORED, message)
 
     def _context(self, record: JobRecord, job: BackupSyncJob) -> JobContext:
-        """Return the inputs for rendering a job's Kubernetes objects from its state before this reconcile."""
         return job_context(self._settings, record, resolve_shards(job, record), record.memory)
 
     # The parts of step 2, plan.
 
     def _pod_context(self, record: JobRecord, observation: Observation, planned: Plan) -> JobContext:
-        """Return the context of the job's new pods, with the nodes that they must use or avoid."""
         job = without_given_up_shards(observation.job, planned.status)
         context = replace(
             job_context(self._settings, record, job, planned.status),
@@ -411,7 +403,6 @@ class Reconciler:
             self.progress.follow(record.key, loop_time())
 
     def _report_refusals(self, record: JobRecord, reported: AggregatorStatus | None) -> None:
-        """Emit events about the connections that the job's aggregator has rejected, as for a wrong key."""
         refusals = reported.refusals if reported is not None else ()
         messages, record.refusals = event_recorder.refusal_events(refusals, record.refusals, time.time())
         for message in messages:
@@ -420,7 +411,6 @@ class Reconciler:
     # The parts of step 4, execute.
 
     def _resync_seconds(self, memory: JobStatus, observed: Observed) -> float | None:
-        """Return the seconds after which to reconcile the job even if nothing changes; None for never."""
         if any(replica.stopping or self._node_not_ready(replica.node) for replica in observed.replicas):
             return FAST_RESYNC_SECONDS
         if is_idle(memory, observed):

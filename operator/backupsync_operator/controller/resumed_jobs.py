@@ -64,7 +64,6 @@ def check_only_writer(cache: InformerCache, context: JobContext) -> None:
 
 
 def _is_earlier(other: Object, job: Object) -> bool:
-    """Whether `other` goes before `job` among the jobs that use the same checkpoints."""
 
     # The original job comes first. The order is strict, so two jobs never wait for each other.
     def position(resource: Object) -> tuple[bool, str, str]:

@@ -30,7 +30,6 @@ class PendingClaim(NamedTuple):
 
     claim: Object
     events: list[Object]
-    """The claim's events, the oldest first."""
 
 
 class PendingClaims:

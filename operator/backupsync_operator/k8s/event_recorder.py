@@ -133,7 +133,6 @@ class EventRecorder:
         return 1
 
     async def _update_count(self, event: Object, count: int) -> bool:
-        """Update the count of an existing event; return False if it has expired."""
         namespace = event["metadata"]["namespace"]
         name = event["metadata"]["name"]
         change = {"count": count, "lastTimestamp": event["lastTimestamp"]}
@@ -154,7 +153,6 @@ class LastRefusalEvent(NamedTuple):
     """The last PeerRefused event that was emitted for one reason why the aggregator rejects connections."""
 
     at: float
-    """When the event was emitted, in seconds on the clock that gives `refusal_events` its `now`."""
     peer_counts: frozenset[tuple[str, int]]
     """Each rejected peer's name, with how often the aggregator had rejected it when the event was emitted."""
 

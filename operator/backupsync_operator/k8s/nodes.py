@@ -40,7 +40,6 @@ class NodeState(NamedTuple):
     """The state of a pod's node."""
 
     name: str
-    """The node's name; empty while the pod is unscheduled."""
     ready: bool
     lost: bool
     """Whether the node was deleted or stayed unreachable for the grace period, or the pod is stuck on it."""

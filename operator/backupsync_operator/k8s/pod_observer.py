@@ -116,7 +116,6 @@ def _classify(base: Replica, container: Part, status: Part) -> Replica:
 
 
 def _exited(base: Replica, ended: Part, status: Part) -> Replica:
-    """Return `base` as exited; `ended` is its container's `terminated` state, and `status` the pod's."""
     code = int(ended.get("exitCode") or 0)
     reason = str(ended.get("reason") or "")
     text = pod_status.termination_message(ended)
@@ -206,7 +205,6 @@ def _init_failed(gone: Replica, container: str, ended: Part) -> Replica:
 
 
 def _disruption(status: Part) -> tuple[str, str]:
-    """Return the reason and message of an external disruption of the pod, or empty strings."""
     target = pod_status.condition(status, "DisruptionTarget")
     if _exceeded_own_limit(status):
         return "", ""

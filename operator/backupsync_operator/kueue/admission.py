@@ -35,7 +35,6 @@ class JobQueueState(NamedTuple):
 
     phase: str
     total: int
-    """The requested number of workers, N + b."""
     suspend: bool = False
     workers: int = 0
     """The number of worker pods that have not ended."""
@@ -103,11 +102,11 @@ def decide(queue: str, workload: Mapping[str, Any] | None, state: JobQueueState)
         return _evicted(queue, workload, state)
     if not _is_true(workload, "Admitted"):
         return Admission(f"queue {queue}: {_why_pending(workload)}", update="request")
-    return Admission(capacity=admitted_workers(workload), update=_update_while_admitted(workload, state))
+    return Admission(capacity=_admitted_workers(workload), update=_update_while_admitted(workload, state))
 
 
 def _update_while_admitted(workload: Mapping[str, Any], state: JobQueueState) -> WorkloadUpdate:
-    if admitted_workers(workload) > state.total and state.workers <= state.total:
+    if _admitted_workers(workload) > state.total and state.workers <= state.total:
         return "reclaim"
     if state.ready is not None and state.ready != _is_true(workload, "PodsReady"):
         return "ready" if state.ready else "unready"
@@ -135,8 +134,7 @@ def fit_to_quota(job: BackupSyncJob, room: int | None, told: Desired | None) -> 
     return job.model_copy(update={"spec": job.spec.model_copy(update={"aggregation": fits})})
 
 
-def admitted_workers(workload: Mapping[str, Any]) -> int:
-    """Return the number of workers that an admitted Workload's quota covers."""
+def _admitted_workers(workload: Mapping[str, Any]) -> int:
     status = workload["status"]
     counts = {p["name"]: int(p.get("count", 1)) for p in workload["spec"].get("podSets") or ()}
     assigned = (status.get("admission") or {}).get("podSetAssignments") or ()
@@ -220,7 +218,7 @@ def finished_patch(workload: Mapping[str, Any], phase: str, text: str, now: floa
 
 def reclaim_patch(workload: Mapping[str, Any], total: int) -> dict[str, Any]:
     """Return the patch that releases the quota of the workers beyond `total`."""
-    count = reclaimed(workload) + admitted_workers(workload) - total
+    count = reclaimed(workload) + _admitted_workers(workload) - total
     return {"reclaimablePods": [{"name": "worker", "count": count}]}
 
 
@@ -264,7 +262,7 @@ def _runs(replica: Replica) -> bool:
 
 def _needed_pods(context: JobContext, workload: Mapping[str, Any], now: float) -> dict[Role, int]:
     # A job that was scaled beyond its quota trains with the workers that were admitted.
-    workers = min(_needed_workers(context, workload, now), admitted_workers(workload))
+    workers = min(_needed_workers(context, workload, now), _admitted_workers(workload))
     if context.job.spec.is_ddp:
         return {"worker": workers}
     return {"aggregator": 1, "worker": workers, "shard": context.shards}

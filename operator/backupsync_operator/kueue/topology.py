@@ -53,7 +53,6 @@ class TopologyCheck:
             self._events.emit(record.key, record.uid, "Warning", reasons.TOPOLOGY_NOT_SUPPORTED, message)
 
     async def _queue_flavors(self, record: JobRecord, queue: str) -> tuple[str, ...]:
-        """Return the flavors of the ClusterQueue behind a LocalQueue; none if either cannot be read."""
         try:
             local_queue = await self._api.read(LOCAL_QUEUES, record.key.namespace, queue)
             name = (local_queue.get("spec") or {}).get("clusterQueue")

@@ -249,7 +249,6 @@ class WorkloadReconciler:
         permission: Admission,
         existing: Object | None,
     ) -> bool:
-        """Make the change that `permission.update` names, and return whether anything changed."""
         now = time.time()
         match permission.update, existing:
             case "request", _:
@@ -281,7 +280,6 @@ class WorkloadReconciler:
     async def _request(
         self, record: JobRecord, resource: Object, context: JobContext, existing: Object | None
     ) -> bool:
-        """Create or update the Workload to match the job, and return whether anything changed."""
         requested_pod_sets = pod_sets(context)
         requested = requested_priority(resource, requested_pod_sets)
         if requested is None:
@@ -346,7 +344,6 @@ class WorkloadReconciler:
         return resource
 
     async def _patch_status(self, existing: Object, status: dict[str, Any]) -> None:
-        """Patch a Workload's status if its resourceVersion is unchanged."""
         version = {"resourceVersion": existing["metadata"]["resourceVersion"]}
         await self._patch(existing, {"metadata": version, "status": status}, "status")
 

@@ -37,7 +37,6 @@ class Server(NamedTuple):
     credentials: str = ""
     """Directory with `token`, or with `username` and `password`; read again for each query."""
     ca: str = ""
-    """CA certificate file; empty for the system's CAs."""
     skip_verify: bool = False
 
 

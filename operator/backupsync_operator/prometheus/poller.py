@@ -151,7 +151,7 @@ class PrometheusPoller:
         while True:
             before = relevant_fields(self._latest.get(key))
             try:
-                samples = later_samples(last_usable, await self._query(query), query.stale_after)
+                samples = _later_samples(last_usable, await self._query(query), query.stale_after)
             except Exception:  # no response may end the polling task
                 _log.exception("job %s: could not process the response from Prometheus", key)
                 problem = "could not process the response from Prometheus"
@@ -164,7 +164,7 @@ class PrometheusPoller:
             await asyncio.sleep(self._interval * (0.9 + 0.2 * self._draw()))
 
 
-def later_samples(previous: Samples | None, received: Samples, stale_after: float) -> Samples:
+def _later_samples(previous: Samples | None, received: Samples, stale_after: float) -> Samples:
     """Return whichever samples were scraped later, because one Prometheus replica may lag behind another."""
     if previous is None or received.problem:
         return received

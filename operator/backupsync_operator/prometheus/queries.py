@@ -48,7 +48,6 @@ class JobQuery(NamedTuple):
     """The job's uid, which excludes a deleted job of the same name."""
     epoch: int
     stale_after: float
-    """Seconds after which a scrape is too old to use."""
 
     @property
     def pod(self) -> str:
@@ -65,13 +64,12 @@ def promql(query: JobQuery) -> str:
     """Return the PromQL range query for the recent scrapes of an aggregator's straggler metrics."""
     target = ",".join(f"{name}={json.dumps(value)}" for name, value in query.target.items())
     metrics = "|".join(QUERIED_METRICS)
-    seconds = query_range_seconds(query)
+    seconds = _query_range_seconds(query)
     # Select the medians, and all series without a quantile.
     return f'{{__name__=~"{metrics}",quantile=~"0.5|",{target}}}[{seconds}s]'
 
 
-def query_range_seconds(query: JobQuery) -> int:
-    """Return how far back the Prometheus query for a job's metrics reaches, in whole seconds."""
+def _query_range_seconds(query: JobQuery) -> int:
     return max(1, round(LOOK_BACK * query.stale_after))
 
 
@@ -120,7 +118,7 @@ def parse_response(body: bytes, query: JobQuery, now: float, date: str = "") -> 
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         text = f"Prometheus returned an invalid response: {quote(str(error))}"
         return _no_samples(query, reasons.ANSWER_INVALID, text)
-    skew = clock_skew(date, now)
+    skew = _clock_skew(date, now)
     if abs(skew) > _MAX_SKEW_FRACTION * query.stale_after:
         side = "ahead of" if skew > 0 else "behind"
         text = (
@@ -136,8 +134,7 @@ def parse_response(body: bytes, query: JobQuery, now: float, date: str = "") -> 
     return samples
 
 
-def clock_skew(date: str, now: float) -> float:
-    """Return how many seconds the server's Date header is ahead of `now`; 0 if the header is invalid."""
+def _clock_skew(date: str, now: float) -> float:
     try:
         return parsedate_to_datetime(date).timestamp() - now
     except (ValueError, OverflowError):
@@ -242,7 +239,7 @@ def _overlaps(newest: _Scrapes, other: _Scrapes) -> bool:
 def _missing(query: JobQuery) -> str:
     labels = ", ".join(f"{name}={value!r}" for name, value in query.target.items())
     return (
-        f"Prometheus has no samples of {query.pod} from the last {query_range_seconds(query)} s with the "
+        f"Prometheus has no samples of {query.pod} from the last {_query_range_seconds(query)} s with the "
         f"labels {labels}; unless the pod has just "
         "started, check that it scrapes the pods of jobs with the labels of the chart's PodMonitor"
     )

@@ -205,7 +205,6 @@ def _aggregator(context: JobContext, replica: ReplicaId, threads: dict[str, int]
 
 
 def _optimizer_directories(context: JobContext) -> dict[str, Any]:
-    """Return the launch settings by which the aggregator or a shard finds a program's optimizer."""
     if not context.job.spec.has_program_optimizer:
         return {}
     copy = names.WORKING_DIRECTORY if project.runs_upload(context) else UNSET
@@ -407,7 +406,6 @@ def _has_shared_memory(mounts: list[dict[str, Any]], pod_spec: dict[str, Any]) -
 
 
 def _holds_program(mount: dict[str, Any]) -> bool:
-    """Whether a volume mount is at or below the directory of the user's program."""
     return f"{_path(mount)}/".startswith(f"{names.PROGRAM_DIRECTORY}/")
 
 

@@ -109,7 +109,6 @@ def budgets(context: JobContext) -> list[dict[str, Any]]:
 
 
 def _min_available(context: JobContext, role: Role) -> int:
-    """Return how many pods of `role` a drain must leave; 0 if it may evict all."""
     spec = context.job.spec
     if role == "shard":
         return _shards_to_keep(context)
@@ -169,7 +168,6 @@ def network_policy(context: JobContext) -> dict[str, Any]:
 
 
 def _declared_ports(context: JobContext) -> Iterator[dict[str, Any]]:
-    """Yield the ports that the containers of the workers' template declare, except BackupSync's own."""
     spec = pod_spec_of(context.job, "worker")
     rendezvous = range(names.RENDEZVOUS_PORT, names.RENDEZVOUS_PORT + RENDEZVOUS_PORTS)
     for container in (*list_at(spec, "containers"), *list_at(spec, "initContainers")):

@@ -121,7 +121,6 @@ def _implied_anti_affinity(context: JobContext, replica: Object) -> Iterator[Obj
 
 
 def _selects(selector: Object | None, labels: Mapping[str, str]) -> bool:
-    """Whether a label selector matches a pod with these labels."""
     if selector is None:
         return False
     if not (selector.get("matchLabels") or {}).items() <= labels.items():

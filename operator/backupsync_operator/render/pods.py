@@ -121,7 +121,6 @@ def _complete_ddp_worker(context: JobContext, replica: ReplicaId, spec: dict[str
 def _add_preferences(
     context: JobContext, replica: ReplicaId, planned: _Avoidance, spec: dict[str, Any]
 ) -> None:
-    """Add the operator's defaults to a pod's `spec`, and the nodes that it should prefer or avoid."""
     if suspected := [node for node in planned.suspected if node not in planned.left]:
         spec["affinity"] = avoid_nodes(spec.get("affinity"), suspected)
     peers = {names.UID_LABEL: context.uid, names.ROLE_LABEL: replica.role}
@@ -212,7 +211,6 @@ def _avoid_shards_on(context: JobContext, spec: dict[str, Any], nodes: Collectio
 
 
 def _pod_security(context: JobContext, role: Role, given: dict[str, Any]) -> dict[str, Any]:
-    """Return a pod's security context: the `given` one, with the operator's defaults added."""
     # An aggregator that writes to the volume on which a DDP job's script saves runs as the workers' user.
     shares = role == "aggregator" and context.job.spec.is_ddp and context.writes_checkpoints(role)
     user = user_of(context.job, "worker") if shares else {}
@@ -277,7 +275,6 @@ def _threads(context: JobContext, role: Role) -> int:
 
 
 def _resources(context: JobContext, role: Role) -> dict[str, Any]:
-    """Return the resources of a role's main container, merged with the operator's defaults."""
     given = container_of(context.job, role).get("resources")
     pod_wide = pod_spec_of(context.job, role).get("resources")
     # The defaults might conflict with pod-level resources.

@@ -64,7 +64,6 @@ def prefer(affinity: Mapping[str, Any] | None, kind: str, term: Mapping[str, Any
 
 
 def _restrict(terms: Iterable[dict[str, Any]], fields: Sequence[Mapping[str, Any]]) -> None:
-    """Add the requirements `fields` to the `matchFields` of the node selector `terms`, in place."""
     for term in terms:
         # An empty term must continue to match no node.
         if any(term.values()):

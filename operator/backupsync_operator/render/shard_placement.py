@@ -83,7 +83,6 @@ def place(context: JobContext, spec: dict[str, Any], replica: ReplicaId) -> None
 
 
 def _prefer_any_worker(context: JobContext, spec: dict[str, Any]) -> None:
-    """Make a shard's pod prefer the workers' nodes, without knowing which those are."""
     with suppress(AttributeError, TypeError):  # the API server explains a malformed field better
         term = _on_the_same_node(context.selector("worker"), BESIDE_WEIGHT)
         spec["affinity"] = prefer(spec.get("affinity"), "podAffinity", term)
@@ -96,7 +95,6 @@ def _prefer_any_worker(context: JobContext, spec: dict[str, Any]) -> None:
 
 
 def _inherit_tolerations(context: JobContext, spec: dict[str, Any]) -> None:
-    """Add the workers' tolerations to a shard's pod `spec`, unless its template sets `tolerations`."""
     if "tolerations" in pod_spec_of(context.job, "shard"):
         return
     with suppress(AttributeError, TypeError):

@@ -42,7 +42,6 @@ def _copy_unset(source: Mapping[str, Any], target: dict[str, Any], *fields: str)
 
 
 def _copy_environment(aggregator: Mapping[str, Any], container: dict[str, Any]) -> None:
-    """Give a shard the aggregator's variables, except those that it sets or that refer to resources."""
     _copy_unset(aggregator, container, "envFrom")
     own = container.get("env") or []
     taken = [variable.get("name") for variable in own]

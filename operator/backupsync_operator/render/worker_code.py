@@ -64,7 +64,6 @@ def _inherit_image(context: JobContext, role: Role, worker: Object, spec: Object
 
 
 def _code_variables(variables: list[Object], requirements: list[str]) -> list[Object]:
-    """Return those `variables` that Python or pip reads, and those to which they or `requirements` refer."""
     referenced = set(_REFERENCE.findall(" ".join(requirements)))
     patterns = (_IMPORT_VARIABLES, _INSTALL_VARIABLES) if requirements else (_IMPORT_VARIABLES,)
     while True:
@@ -127,7 +126,6 @@ def _inherit_volumes(context: JobContext, mounts: list[Object], spec: Object, co
 
 
 def _mounted(mount: Object, volumes: Mapping[Any, Object], spec: Object) -> Object:
-    """Add the volume of a worker's `mount` to the pod `spec`, and return the mount for that pod."""
     volume = volumes.get(mount.get("name"))
     if volume is None:  # the operator adds it to both pods
         return mount

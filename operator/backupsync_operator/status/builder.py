@@ -155,7 +155,6 @@ def _message(memory: JobStatus) -> str:
 
 
 def _describe_slow_workers(memory: JobStatus) -> str:
-    """Return a clause such as `worker 2 is slow` for the job's stragglers; empty if none or not running."""
     ranks = straggler_ranks(memory)
     if not ranks or not memory.active:
         return ""

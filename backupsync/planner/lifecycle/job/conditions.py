@@ -46,8 +46,7 @@ _PERSISTENT_REASONS = (reasons.CHECKPOINT_FAILED, reasons.SHRUNK)
 """The aggregator's reasons that Ready shows. A short-lived one would cause an API write at each change."""
 
 
-def set_accepted(draft: PlanBuilder) -> None:
-    """Set the condition Accepted, which also warns of ineffective settings and of doomed checkpoints."""
+def _set_accepted(draft: PlanBuilder) -> None:
     rejections = _permanent_rejections(draft)
     accepted = draft.find_condition("Accepted")
     if rejections and not draft.finished:
@@ -83,7 +82,6 @@ def _may_still_be_rejected(draft: PlanBuilder) -> bool:
 
 
 def _permanent_rejections(draft: PlanBuilder) -> list[Rejection]:
-    """Return the API server's refusals to create the job's objects that only the user can resolve."""
     return [rejection for rejection in draft.observed.rejections if rejection.is_permanent]
 
 
@@ -96,7 +94,6 @@ def _reject(draft: PlanBuilder, rejections: list[Rejection]) -> None:
 
 
 def _warn_checkpoints_lost(draft: PlanBuilder, accepted: JobCondition | None) -> None:
-    """Warn that the job is losing its checkpoint storage. `accepted` is the condition's previous value."""
     message = (
         f"{draft.observed.checkpoint_loss_cause}. Training cannot resume if the "
         f"{draft.kind.checkpoint_owner} stops; run `{draft.get_model_command}` before then to save the model"
@@ -115,7 +112,7 @@ def _describe_rejection(rejection: Rejection) -> str:
 
 def refresh_conditions(draft: PlanBuilder) -> None:
     """Update the conditions at the end of a plan. The step that finishes a job sets Succeeded or Failed."""
-    set_accepted(draft)
+    _set_accepted(draft)
     # While scripts run after their loops, `wait_for_scripts` sets Ready.
     if draft.status.scripts is None and (ready := _update_readiness(draft)):
         draft.condition("Ready", *ready)
@@ -225,7 +222,6 @@ def readiness_with_ddp(draft: PlanBuilder) -> ConditionValue | None:
 def _assess_training_readiness(
     draft: PlanBuilder, agg: AggregatorStatus, pending: list[PendingPod], pending_text: str
 ) -> ConditionValue | None:
-    """Return the condition Ready of a job whose aggregator responds, or None to keep its last value."""
     needed = agg.required if agg.live_workers >= agg.required > 0 else draft.quorum
     workers = f"{format_count(agg.live_workers, 'live worker')}; an iteration needs {needed}"
     if agg.reason == reasons.REDISTRIBUTED or awaits_data_shard(draft):
@@ -366,7 +362,6 @@ def forward_warnings(draft: PlanBuilder, agg: AggregatorStatus) -> None:
 
 
 def _set_well_split(draft: PlanBuilder, choice: SplitChoice) -> None:
-    """Set the condition WellSplit, and emit an event when the aggregator finds a better N and b."""
     value: ConditionStatus = "False"
     if choice.reason == reasons.SPLIT_KEPT:
         value = "True"
@@ -378,7 +373,6 @@ def _set_well_split(draft: PlanBuilder, choice: SplitChoice) -> None:
 
 
 def _report_evaluation(draft: PlanBuilder, problem: str) -> None:
-    """Emit an event for a failed evaluation, unless it repeats the previous error."""
     if problem == draft.status.evaluation_problem:
         return
     draft.update(evaluation_problem=problem)

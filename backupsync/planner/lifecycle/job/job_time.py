@@ -119,7 +119,6 @@ def _activity(draft: PlanBuilder) -> Activity:
 
 
 def _is_uncounted(draft: PlanBuilder) -> bool:
-    """Whether the job's time counts neither as training nor as a restart."""
     status = draft.status
     if not status.active or status.halting_since is not None or status.quota_wait is not None:
         return True
@@ -132,7 +131,6 @@ def _is_uncounted(draft: PlanBuilder) -> bool:
 
 
 def _stands_still(draft: PlanBuilder) -> bool:
-    """Whether training is held up because a replica is missing, starting or restarting."""
     if not draft.kind.needs_aggregator:
         has_new_pods = not all(member.seen for member in draft.status.members)
         return has_new_pods or draft.status.group.downtime is not None

@@ -67,7 +67,6 @@ def _has_enough_workers(draft: PlanBuilder) -> bool:
 
 
 def _has_enough_pods(draft: PlanBuilder) -> bool:
-    """Whether all pods that the job needs to begin training have been created."""
     others = [id_ for id_ in draft.needed() if id_.role != "worker" and draft.kind.needs_aggregator]
     if shards_await_workers(draft) or has_default_shards(draft.job):
         others = [id_ for id_ in others if id_.role != "shard"]
@@ -127,7 +126,6 @@ def _refusal(draft: PlanBuilder) -> str:
 
 
 def _begin_waiting(draft: PlanBuilder) -> None:
-    """Begin to wait if the quota has refused a pod, or if the job has none and another comes first."""
     if refusal := _refusal(draft):
         _continue_try(draft, QuotaWait(refusal=refusal, demand=_demand(draft), since=draft.now, trying=True))
         return
@@ -170,7 +168,6 @@ def _end_try(draft: PlanBuilder, wait: QuotaWait) -> None:
 
 
 def _await_turn(draft: PlanBuilder, wait: QuotaWait) -> None:
-    """Keep a job from having any pods until it may try again to fit them into the ResourceQuota."""
     draft.update(quota_wait=wait)
     _give_pods_back(draft)
     if draft.wait_until(retry_at(wait, draft.observed.namespace)):

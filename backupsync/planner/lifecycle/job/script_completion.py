@@ -222,7 +222,6 @@ def _kill_remaining(draft: PlanBuilder) -> None:
 
 
 def _report_not_awaited(draft: PlanBuilder, members: list[MemberIntent]) -> list[Remark]:
-    """Return a warning that the job did not wait for these workers' code after the training loop."""
     if not members:
         return []
     first = draft.replicas.get(members[0].id)

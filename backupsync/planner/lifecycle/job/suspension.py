@@ -50,7 +50,6 @@ def suspend_if_requested(draft: PlanBuilder) -> bool:
 
 
 def _accept_or_refuse_suspension(draft: PlanBuilder, wanted: Halt) -> Halt:
-    """Return the suspension `wanted`, or "" with a warning if the job could not resume from it."""
     is_unsaved = bool(_checkpoint_problem(draft)) and not draft.observed.evicted
     if is_unsaved:
         draft.update(halting_since=None, halt="")
@@ -66,7 +65,6 @@ def _accept_or_refuse_suspension(draft: PlanBuilder, wanted: Halt) -> Halt:
 
 
 def _checkpoint_problem(draft: PlanBuilder) -> str:
-    """Return why the aggregator trains on although it was asked to suspend the job; else ""."""
     agg = draft.aggregator
     if agg is None or not agg.is_training or draft.status.phase == "Suspended":
         return ""

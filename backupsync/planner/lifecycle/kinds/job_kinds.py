@@ -110,7 +110,6 @@ def _stop_if_requested(draft: PlanBuilder) -> bool:
 
 
 def _run(draft: PlanBuilder, steps: Iterable[_Step]) -> None:
-    """Run the steps that are allowed now, until the job has succeeded or failed."""
     for step in steps:
         if step in _MEMBERSHIP_STEPS and membership_is_frozen(draft):
             continue

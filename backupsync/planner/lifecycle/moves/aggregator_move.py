@@ -57,7 +57,6 @@ def move_aggregator(draft: PlanBuilder, cause: str) -> None:
 
 
 def _check_handover(draft: PlanBuilder) -> None:
-    """Cancel a handover if the aggregator could not save, or its placeholder is lost before it exits."""
     handover = draft.status.handover
     desired = draft.status.desired
     agg = draft.aggregator
@@ -72,7 +71,6 @@ def _check_handover(draft: PlanBuilder) -> None:
 
 
 def _can_hand_over(draft: PlanBuilder) -> bool:
-    """Whether the aggregator can exit for a successor now without losing anything."""
     agg = draft.aggregator
     if agg is None or draft.observed.aggregator_overdue or not draft.status.begun:
         return False
@@ -125,7 +123,6 @@ def release_placeholder(draft: PlanBuilder) -> None:
 
 
 def _follow_replacement(draft: PlanBuilder) -> None:
-    """Update or remove the stored move, according to what has become of the aggregator."""
     relocation = draft.status.relocation
     if relocation is None:
         return
@@ -143,7 +140,6 @@ def _follow_replacement(draft: PlanBuilder) -> None:
 def _await_placeholder(
     draft: PlanBuilder, relocation: Relocation, request: MoveRequest, *, can_stop: bool
 ) -> None:
-    """Begin the handover once the placeholder pod runs, or cancel the move if it has failed or timed out."""
     nodes = tuple(replica.node for replica in request.replicas)
     relocation = structs.replace(relocation, cause=request.cause, nodes=nodes)
     draft.update(relocation=relocation)

@@ -94,7 +94,6 @@ def _awaits_other_pod(draft: PlanBuilder) -> bool:
 
 
 def _why_slow_pod_stays(draft: PlanBuilder, rank: int, refusal: QuotaRefusal) -> str:
-    """Return why a slow worker's pod is not deleted early to free quota for its replacement, if so."""
     if not refusal.fits_after_deletion:
         return OVER_QUOTA
     if new_workers_may_fail(draft) or _has_failed_candidate(draft):
@@ -134,7 +133,6 @@ def _would_come_back(draft: PlanBuilder, rank: int) -> bool:
 
 
 def _dependable_ranks(draft: PlanBuilder) -> set[int]:
-    """Return the ranks of the workers that are training, on nodes that are not about to be removed."""
     progress = draft.status.progress
     reported = () if progress is None else progress.members
     live = {(member.rank, member.attempt) for member in reported if member.state == "Live"}
@@ -176,7 +174,6 @@ def retry_later(draft: PlanBuilder, ranks: Collection[int], waits_for: str = "")
 
 
 def _candidates(draft: PlanBuilder) -> list[MemberIntent]:
-    """Return the candidates that are to replace stragglers under the rule BreakEven."""
     under_way = draft.status.stragglers.under_way
     is_break_even = draft.status.straggler_rule.rule is StragglerRule.BREAK_EVEN
     if under_way is None or under_way.kind != "Surge" or not is_break_even:

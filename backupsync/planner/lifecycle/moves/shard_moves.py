@@ -59,7 +59,7 @@ def move_shards(draft: PlanBuilder) -> None:
     """Report slow shards, start a new pod for each shard that has to move, and cancel needless moves."""
     _report_slow(draft)
     for shard in draft.current_shards:
-        cancel_if_stuck(draft, shard, leaving=_reason_to_move(draft, shard) is not None)
+        _cancel_if_stuck(draft, shard, leaving=_reason_to_move(draft, shard) is not None)
     for shard in draft.current_shards:
         reason = _reason_to_move(draft, shard)
         blocked = _describe_rival(draft, reason)
@@ -121,7 +121,6 @@ def _withdraw(draft: PlanBuilder, shard: ShardIntent, candidate: ShardIntent, de
 
 
 def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
-    """Return why a shard should move to a new pod, or None if it should stay."""
     replica = draft.replicas.get(shard.id)
     if replica is None or not draft.may_hold_state(shard.id):
         return None
@@ -147,7 +146,6 @@ def _check_move_limits(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, 
 
 
 def _check_budget(draft: PlanBuilder, shard: ShardIntent) -> bool:
-    """Return whether the cooldown, the budget and other moves let a slow shard move, and report if not."""
     settings = draft.spec.stragglers
     moves = draft.status.slow_shard_moves
     own_moves = [at for index, at in moves if index == shard.index]
@@ -188,7 +186,6 @@ def _start_move(draft: PlanBuilder, shard: ShardIntent, reason: _Reason) -> None
 
 
 def _report_slow(draft: PlanBuilder) -> None:
-    """Emit one event for each shard that becomes slow, and set the condition SlowShards."""
     oldest = draft.now - draft.spec.stragglers.budget.period_seconds
     recent_moves = tuple((index, at) for index, at in draft.status.slow_shard_moves if at > oldest)
     draft.update(slow_shard_moves=recent_moves)
@@ -258,7 +255,7 @@ def follow_workers(draft: PlanBuilder) -> None:
             return
 
 
-def cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) -> None:
+def _cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) -> None:
     """Cancel a move whose pod does not start. `leaving` means that the shard can no longer wait for it."""
     candidate = candidate_for(draft, shard)
     if candidate is None or not candidate.requires_target:
@@ -283,7 +280,6 @@ def cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) ->
 
 
 def _is_settled(draft: PlanBuilder) -> bool:
-    """Whether the job trains with two copies of every part, and no pod is being replaced or refused."""
     agg = draft.aggregator
     status = draft.status
     if agg is None or agg.phase != "Training" or not draft.fails_over or draft.kind.cannot_train(draft):
@@ -318,7 +314,6 @@ def _forget_vacated_nodes(draft: PlanBuilder) -> None:
 
 
 def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
-    """Return a node to move to, if the shard's own has no worker or the shards would be more even."""
     current = draft.replicas[shard.id].node
     workers = workers_per_node(draft)
     shards = other_shards_per_node(draft, shard)

@@ -126,7 +126,6 @@ def _handle_slowdown(draft: PlanBuilder, replica: Replica, timing: AggregatorTim
 
 
 def _record_if_new(draft: PlanBuilder, reason: reasons.Reason) -> bool:
-    """Record an event's reason, and return whether it is new for this slowdown."""
     emitted_reasons = draft.status.slow_aggregator.told
     if reason in emitted_reasons:
         return False
@@ -172,7 +171,6 @@ def _decide(draft: PlanBuilder, replica: Replica, timing: AggregatorTiming) -> _
 
 
 def _why_not_now(draft: PlanBuilder, timing: AggregatorTiming, cooldown: BudgetRefusal | None) -> str:
-    """Return why a move does not pay or is not allowed yet, if so."""
     price = move_price(draft)
     seconds_left = None if draft.status.progress is None else draft.status.progress.eta_seconds
     lost_share = timing.delay_seconds / timing.iteration_seconds if timing.iteration_seconds else 1.0

@@ -93,7 +93,6 @@ def assess_stragglers(
 
 
 def _awaits_lasting_recovery(history: StragglerHistory) -> bool:
-    """Whether the rule BreakEven is still checking that a worker, or the whole job, stays fast."""
     recovers = any(record.told and not record.straggler for record in history.ranks)
     return recovers or bool(history.break_even.follow_ups or history.break_even.breaker_blocks)
 

@@ -108,7 +108,6 @@ def _all_scheduled(draft: PlanBuilder) -> bool:
 
 
 def _is_under_way(replica: Replica) -> bool:
-    """Whether a replica is running, or is starting normally on its node."""
     if replica.phase == "Pending":
         return bool(replica.node) and replica.reason in ("", *SLOW_REASONS)
     return replica.phase == "Running"

@@ -270,7 +270,6 @@ def _keep_on_lost_node(draft: PlanBuilder, replica: Replica) -> bool:
 
 
 def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
-    """Replace an aggregator whose node is lost, unless waiting may save the job's progress."""
     failure = failures.on_lost_node(replica)
     if _keep_on_lost_node(draft, replica):
         draft.note(f"{name_of(replica.id)} stays for as long as it answers, although its {failure.detail}")
@@ -283,7 +282,6 @@ def _handle_lost_node(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
-    """Replace a running aggregator that has long been silent, unless it may recover or cannot resume."""
     name = name_of(replica.id)
     since = failures.track_silence(draft, replica.id, silent=draft.aggregator is None and draft.has_responded)
     if since is None:
@@ -304,7 +302,6 @@ def _handle_unresponsive(draft: PlanBuilder, replica: Replica) -> None:
 
 
 def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> None:
-    """Count the aggregator's failure and record its successor, or fail the job if it cannot go on."""
     old = draft.aggregator_id
     draft.update_aggregator(iteration=max(draft.status.aggregator.iteration, draft.iteration))
     if not draft.kind.needs_aggregator:
@@ -328,7 +325,6 @@ def _replace(draft: PlanBuilder, what: str, detail: str, kind: FailureKind) -> N
 
 
 def _describe_latest_checkpoint(draft: PlanBuilder) -> str:
-    """Say what a new aggregator resumes from, and which iterations are lost if later saves failed."""
     last = draft.last_aggregator_status or draft.status.progress
     if last is None or last.checkpoint_iteration is None:
         return "the beginning, as no checkpoint was reported"

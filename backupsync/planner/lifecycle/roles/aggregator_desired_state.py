@@ -52,7 +52,6 @@ def _shards_must_change(draft: PlanBuilder) -> bool:
 
 
 def _edited_settings(draft: PlanBuilder) -> LiveSettings | None:
-    """Return the live settings, if they have been edited since the aggregator started."""
     agg = draft.aggregator
     current = draft.status.desired
     sent = current.settings if draft.has_responded and current is not None else None
@@ -167,7 +166,6 @@ def send_desired(draft: PlanBuilder) -> None:
 
 
 def _set_desired(draft: PlanBuilder, wanted: Desired) -> None:
-    """Store the desired state, with a new generation if its content or the operator's term has changed."""
     old = draft.status.desired
     term = draft.observed.term
     if old is None:

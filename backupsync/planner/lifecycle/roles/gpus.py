@@ -82,7 +82,6 @@ def warn_of_idle_gpus(draft: PlanBuilder) -> None:
 
 
 def _warn_of_spread_under_karpenter(draft: PlanBuilder) -> None:
-    """Warn once that Karpenter may start a machine for each GPU worker, due to their default spread."""
     # The warning stays while no worker is on such a node, or each lost node could repeat the event.
     if not draft.observed.spreads_gpu_workers:
         draft.remove_remark(reasons.SPREAD_ADDS_NODES)
@@ -98,7 +97,6 @@ def _warn_of_spread_under_karpenter(draft: PlanBuilder) -> None:
 
 
 def _warn_of_single_process(draft: PlanBuilder) -> None:
-    """Warn once if a running worker has several GPUs, and the manifest does not say how to use them."""
     gpus = gpus_in(draft.spec.worker.template)
     if draft.spec.worker.processes is not None or gpus < 2:
         draft.remove_remark(reasons.GPUS_IDLE)  # the job may have been edited while it was suspended

@@ -45,7 +45,7 @@ def with_restart(status: JobStatus, rank: int, start: int) -> JobStatus:
     return structs.replace(status, restarts=(*status.restarts, request))
 
 
-def allocate_attempt(draft: PlanBuilder, rank: int) -> MemberIntent:
+def _allocate_attempt(draft: PlanBuilder, rank: int) -> MemberIntent:
     """Return the next attempt of a worker. The caller adds it to `status.members`."""
     attempt = draft.next_attempt(rank, "worker")
     draft.update_history(rank, attempts=attempt, commits_seen=0, lost_since=None, left_since=None)
@@ -56,7 +56,9 @@ def replace_worker(draft: PlanBuilder, member: MemberIntent) -> MemberIntent:
     """Replace a worker in the status, by its candidate if it has one, and return the successor."""
     candidate = next((m for m in draft.status.members if m.rank == member.rank and m.candidate), None)
     if candidate is None:
-        successor = structs.replace(allocate_attempt(draft, member.rank), avoid=nodes_to_avoid(draft, member))
+        successor = structs.replace(
+            _allocate_attempt(draft, member.rank), avoid=nodes_to_avoid(draft, member)
+        )
     else:
         draft.replace_member(candidate)
         successor = structs.replace(candidate, candidate=False)
@@ -102,7 +104,7 @@ def fill_ranks(draft: PlanBuilder) -> None:
     taken = {m.rank for m in draft.status.members if not m.candidate}
     for rank in range(draft.spec.aggregation.total):
         if rank not in taken:
-            member = structs.replace(allocate_attempt(draft, rank), avoid=with_crash_nodes((), draft.status))
+            member = structs.replace(_allocate_attempt(draft, rank), avoid=with_crash_nodes((), draft.status))
             draft.update(members=(*draft.status.members, member))
     ordered = sorted(draft.status.members, key=lambda m: (m.rank, m.attempt))
     draft.update(members=tuple(ordered))

@@ -107,7 +107,7 @@ def _straggler_replacements(draft: PlanBuilder) -> set[ReplicaId]:
 
 
 def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
-    if held := describe_held_volume(draft, replica):
+    if held := _describe_held_volume(draft, replica):
         return PendingPod(name_of(replica.id), reasons.CHECKPOINT_VOLUME_STUCK, held, replica.pod)
     message = ": ".join(filter(None, (replica.container, without_preemption(replica.message))))
     template = getattr(getattr(draft.spec, replica.id.role), "template", None)
@@ -180,7 +180,7 @@ def watch_pending(draft: PlanBuilder) -> None:
     """Report why pods are pending, and fail the job once training has waited `pendingDeadlineSeconds`."""
     if not draft.observed.uses_pods:
         return
-    record_volume_holder(draft)
+    _record_volume_holder(draft)
     pending = list_pending(draft)
     _emit_pending_events(draft, pending)
     is_held_up = draft.kind.cannot_train(draft) and not _aggregator_unreachable(draft)
@@ -244,7 +244,6 @@ def _aggregator_unreachable(draft: PlanBuilder) -> bool:
 
 
 def _emit_pending_events(draft: PlanBuilder, pending: list[PendingPod]) -> None:
-    """Emit one event per reason while pods are pending or a sidecar is not running."""
     sidecars = describe_sidecars(draft)
     reported: list[str] = []
     for earlier in draft.status.pending_told:
@@ -294,8 +293,7 @@ def free_quota_for_aggregator(draft: PlanBuilder) -> None:
     give_way(draft, spare, f"{whom} exceeds the resource quota")
 
 
-def record_volume_holder(draft: PlanBuilder) -> None:
-    """Record the unreachable node of a replaced aggregator, until the new one runs."""
+def _record_volume_holder(draft: PlanBuilder) -> None:
     replaced = (pod for pod in draft.running_replicas("aggregator") if pod.id != draft.aggregator_id)
     node = next((pod.node for pod in replaced if not pod.node_ready), "")
     holder = draft.status.volume_holder
@@ -305,8 +303,7 @@ def record_volume_holder(draft: PlanBuilder) -> None:
         draft.update(volume_holder=None)
 
 
-def describe_held_volume(draft: PlanBuilder, replica: Replica) -> str:
-    """Say which unreachable node still has a pending pod's volume, if any, and how it gets released."""
+def _describe_held_volume(draft: PlanBuilder, replica: Replica) -> str:
     holder = draft.status.volume_holder
     if holder is None or replica.id.role != "aggregator" or replica.reason != _FAILED_ATTACH:
         return ""

@@ -74,7 +74,6 @@ def with_rank(status: JobStatus, changed: RankHistory, role: Role = "worker") ->
 
 
 def _with_entry(histories: tuple[RankHistory, ...], changed: RankHistory) -> tuple[RankHistory, ...]:
-    """Return `histories`, which are ordered by rank, with the entry for `changed.rank` set to `changed`."""
     before = histories[: bisect_left(histories, changed.rank, key=_RANK)]
     after = histories[bisect_right(histories, changed.rank, key=_RANK) :]
     return (*before, changed, *after)

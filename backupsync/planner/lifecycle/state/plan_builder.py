@@ -450,7 +450,6 @@ class SuspensionSteps(NamedTuple):
     wait: Callable[[PlanBuilder, float], None]
     """Advances a suspension that began at the given time, until it calls `finish_suspending`."""
     message: str
-    """The message of the Suspended condition while the job suspends."""
     allowed: Callable[[PlanBuilder], bool]
     """Whether the job could resume. The answer is ignored if the user stops it or a queue evicts it."""
     refusal: Callable[[PlanBuilder], str]
@@ -462,11 +461,9 @@ class JobKind:
     """The steps and messages that differ between the kinds of job. The defaults are a parameter server's."""
 
     reconcile: Callable[[PlanBuilder], None]
-    """Decides which actions finish the job, suspend it or keep it training."""
     keeps_checkpoints: Callable[[PlanBuilder], bool]
     """Whether training could resume if the replica that writes the checkpoints were replaced."""
     cannot_train: Callable[[PlanBuilder], bool]
-    """Whether a replica that training needs is missing."""
     readiness: Callable[[PlanBuilder], ConditionValue | None]
     """Returns the Ready condition of a job that should be training, or None to leave it as it is."""
     suspension: SuspensionSteps

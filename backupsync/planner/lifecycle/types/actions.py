@@ -65,8 +65,6 @@ class Plan(Struct, frozen=True, kw_only=True):
     actions: tuple[Action, ...]
     status: JobStatus
     requeue_after: float | None = None
-    """Seconds until the next reconcile; None to wait for a change."""
     explanation: tuple[str, ...] = ()
     """The decisions of one reconcile in words, one line each, including decisions not to act."""
     assessment: Assessment | None = None
-    """The result of straggler detection; None if it did not run."""

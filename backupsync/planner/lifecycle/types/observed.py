@@ -54,7 +54,6 @@ class Replica(Struct, frozen=True, kw_only=True):
     node_lost: bool = False
     """Whether the node was deleted, or has been unreachable for longer than nodeLostGraceSeconds."""
     node_deleted: bool = False
-    """Whether the Node object of the replica's node has been deleted since the operator saw it."""
     notice: str = ""
     """The key of the taint that announces that the replica's node will be removed; empty if there is none."""
     frozen: bool = False
@@ -68,7 +67,6 @@ class Replica(Struct, frozen=True, kw_only=True):
     broken_sidecars: tuple[str, ...] = ()
     """Sidecars that are not running while the main container is, each with a reason."""
     cpu_limit: str = ""
-    """The CPU limit of an aggregator's container, such as `500m`; empty if it has none."""
     memory: ContainerMemory = ContainerMemory()
     """The container's memory request and limit, including the defaults of a LimitRange."""
 
@@ -123,7 +121,6 @@ class Placeholder(Struct, frozen=True, kw_only=True):
     problem: str = ""
     """Why the pod holds no room: it was rejected or has ended, or its node is unreachable or leaving."""
     message: str = ""
-    """Why the pod is still pending."""
     rejection: Rejection | None = None
 
 
@@ -147,7 +144,6 @@ class Observed(Struct, frozen=True, kw_only=True):
     aggregator_overdue: bool = False
     """Whether `aggregator` is older than `overdue_seconds`. That alone causes no replacement."""
     stop_requested: bool = False
-    """Whether the user has pressed Ctrl-C."""
     held: str = ""
     """Why the job's queue (Kueue) does not admit it; empty if the job may run."""
     evicted: bool = False
@@ -179,15 +175,12 @@ class Observed(Struct, frozen=True, kw_only=True):
     suspect_nodes: tuple[str, ...] = ()
     """The nodes that any job has recently found slow or faulty, most suspected first."""
     single_node: bool = False
-    """Whether the cluster has only one node for jobs."""
     spreads_gpu_workers: bool = False
     """Whether the workers have GPUs, and the operator's default spreads them over several nodes."""
     workers_on_karpenter: bool = False
-    """Whether Karpenter has provisioned the node of some worker."""
     shards_follow_workers: bool = False
     """Whether BackupSync places the shards, and no pod template, queue or gang scheduler does."""
     samples_interval: float = 0.0
-    """The seconds between two queries to Prometheus; 0 in a local run."""
     untried: bool = False
     """Whether a new operator has yet to try to create the objects, so that `rejections` says nothing."""
     key_id: str = ""

@@ -81,7 +81,6 @@ class ShardIntent(Struct, frozen=True, kw_only=True):
     leaves: str = ""
     """The node that the shard was moved away from, and on which its pod must not run; empty for none."""
     avoid: tuple[str, ...] = ()
-    """Nodes that the shard's pod should avoid if it can."""
     moves: int = 0
     """How many replacements have been started for it, which determines the backoff before the next."""
     moved_at: Timestamp | None = None
@@ -136,7 +135,6 @@ class Migration(Struct, frozen=True, kw_only=True):
     """When the new pod was requested, or the backoff began."""
     tries: int = 1
     running_since: Timestamp | None = None
-    """When the new pod was first seen running."""
 
 
 class Relocation(Struct, frozen=True, kw_only=True):
@@ -146,7 +144,6 @@ class Relocation(Struct, frozen=True, kw_only=True):
     """The attempt of the aggregator that is being moved, or in the stage Starting, of its successor."""
     stage: RelocationStage
     since: Timestamp
-    """When the move entered its current `stage`."""
     cause: str = ""
     nodes: tuple[str, ...] = ()
     """The node that the aggregator is to leave."""
@@ -165,7 +162,6 @@ class RankHistory(Struct, frozen=True, kw_only=True):
 
     rank: int
     attempts: int = 0
-    """The highest attempt that was allocated."""
     crashes: int = 0
     """The crashes that count against backoffLimit. Training for a while without one resets them."""
     trained_since: Timestamp | None = None
@@ -191,7 +187,6 @@ class RankHistory(Struct, frozen=True, kw_only=True):
     start_failures: int = 0
     """How many new workers in a row failed before their first gradient, after the job had trained."""
     restarts_total: int = 0
-    """All in-place restarts, whether on request or after a crash."""
     hung_attempt: int = 0
     """The attempt that hung, until its exit is examined. If its node was down, the crash is taken back."""
     late_attempt: int = 0
@@ -250,7 +245,6 @@ class AggregatorMove(Struct, frozen=True, kw_only=True):
     """The move of a slow aggregator to another node, from its request until its effect is known."""
 
     node: str
-    """The node that the aggregator leaves."""
     timing: AggregatorTiming
     workers: int
     """N + b when the move was requested. If that changes, the timings cannot be compared."""
@@ -283,7 +277,6 @@ class Replacement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     nodes: tuple[str, ...] = ()
     """The nodes that the workers are leaving, on which their new pods must not run."""
     avoid: tuple[str, ...] = ()
-    """The nodes to avoid if possible, such as those of recent crashes."""
     pods: tuple[MemberIntent, ...] = ()
     """One new pod for each worker that is being replaced; empty during a backoff."""
     must_leave: tuple[int, ...] = ()
@@ -291,7 +284,6 @@ class Replacement(Struct, frozen=True, kw_only=True, omit_defaults=True):
     stage: Literal["Starting", "Stopping", "Backoff"] = "Starting"
     """In the stage Stopping, the old ranks have been asked to stop after their current step."""
     since: Timestamp
-    """When the current `stage` began."""
     tries: int = 1
 
 

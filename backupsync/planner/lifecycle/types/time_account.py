@@ -31,9 +31,7 @@ class TimeAccount(Struct, frozen=True, kw_only=True):
     term: int = 0
     """The operator's leader election term. If it changes, there may have been an unwatched gap."""
     iteration: int = 0
-    """The job's iteration when the totals were last updated, at the time `since`."""
     rate: float = 0.0
-    """Iterations per second when the job last trained."""
     trained_epoch: int = 0
     """The latest aggregator that has trained. A new one may have to repeat iterations."""
     reached_iteration: int = 0

@@ -263,7 +263,6 @@ def _describe_worker(draft: PlanBuilder, worker: ReplicaId) -> str:
 
 
 def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
-    """Add a likely cause to `failure`, if a script that trained before fails after a restart."""
     has_not_trained_again = draft.status.begun and draft.iteration <= draft.status.group.iteration
     if not has_not_trained_again or failure.reason not in (reasons.SCRIPT_FAILED, reasons.PROGRAM_REFUSED):
         return failure
@@ -273,7 +272,6 @@ def _with_possible_edit(draft: PlanBuilder, failure: _Failure) -> _Failure:
 
 
 def _overdue_hang(draft: PlanBuilder) -> _Failure | None:
-    """Return a failure if a DDP job has hung for too long without any rank failing, or else None."""
     if hangs.check_silent_workers(draft):
         worker = min(hangs.silent_workers(draft))
         return _Failure(worker, hangs.describe_silence(draft), hung=True, counts=False)
@@ -337,7 +335,6 @@ def _wait_for_other_workers(draft: PlanBuilder, first: _Failure) -> bool:
 
 
 def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> JobOutcome | None:
-    """Return the outcome with which a DDP job fails after `failure`, or None if its workers may restart."""
     resumes = draft.spec.program.resumes
     begun = draft.status.begun
     permanent = replica is not None and replica.exit is ExitKind.PERMANENT

@@ -63,7 +63,6 @@ def complete_restart(draft: PlanBuilder) -> None:
 
 
 def _check_start_deadlines(draft: PlanBuilder) -> str:
-    """Return why the job must give up restarting in place, if so."""
     desired = draft.status.desired
     is_new_backend = desired is not None and desired.term != draft.observed.term
     is_reachable = relaying_aggregator(draft) is not None and draft.desired_applied

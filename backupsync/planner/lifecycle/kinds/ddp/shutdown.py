@@ -84,7 +84,7 @@ def stop_finished(draft: PlanBuilder) -> None:
     if desired is not None and desired.outcome is None:  # a deadline has passed
         failed = next(c for c in draft.status.conditions if c.type == "Failed")
         report_outcome(draft, JobOutcome("Failed", failed.reason, failed.message))
-    if awaits_download(draft):
+    if _awaits_download(draft):
         draft.note("the workers stay, so that `backupsync get-files` can download their files")
         return
     if draft.observed.uses_pods and draft.spec.run_policy.clean_pod_policy == "Running":
@@ -223,7 +223,7 @@ def check_copy(draft: PlanBuilder) -> JobOutcome | None:
     return JobOutcome("Failed", reasons.FILES_NOT_COPIED, message)
 
 
-def awaits_download(draft: PlanBuilder) -> bool:
+def _awaits_download(draft: PlanBuilder) -> bool:
     """Whether the pods of a finished job stay, because they have files that are not on the volume."""
     failed = draft.find_condition("Failed")
     if failed is None or failed.reason != reasons.FILES_NOT_COPIED or not draft.running_replicas("worker"):
@@ -269,7 +269,6 @@ def _find_failed_save(draft: PlanBuilder, worker: Replica) -> _FailedSave | None
 
 
 def _should_have_saved(draft: PlanBuilder, worker: Replica) -> bool:
-    """Whether a worker was told to stop, in a job whose script is expected to save on SIGTERM."""
     if not draft.status.begun or not saves_on_sigterm(draft.spec, draft.status):
         return False
     is_current = worker.id in map(attempt_id, draft.status.members)

@@ -145,7 +145,6 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
 
 
 def _would_fit_after_deletion(draft: PlanBuilder, pod: NewPod) -> bool:
-    """Whether deleting a worker's old pod would make room for its new `pod`, and is worth it."""
     if pod.stage is Stage.REFUSED:
         return pod.quota is not None and pod.quota.fits_after_deletion
     # The new pod would only get the old one's node again, which is worth trying only in the last restart.

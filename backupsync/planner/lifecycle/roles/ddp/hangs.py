@@ -19,7 +19,6 @@ _RECHECK_SECONDS: Final = 1.0
 
 
 def _current_status(draft: PlanBuilder) -> AggregatorStatus | None:
-    """Return the aggregator's status, unless it is overdue or from before the latest restart."""
     current = draft.status.members and draft.desired_applied and not draft.observed.aggregator_overdue
     return draft.aggregator if current else None
 

@@ -49,7 +49,6 @@ def allocate_workers(draft: PlanBuilder) -> None:
 def _allocate_attempt(
     draft: PlanBuilder, *, leaving: Collection[int] = (), keeps_pods: bool = True, avoid: tuple[str, ...] = ()
 ) -> None:
-    """Record a new attempt of all workers. `assign_pods` explains the arguments."""
     before = draft.status.group
     group = WorkerGroup(
         restarts=before.restarts,

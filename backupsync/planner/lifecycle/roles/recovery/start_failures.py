@@ -56,7 +56,7 @@ def is_start_failure(
     if replica.exit in (ExitKind.ASKED, ExitKind.DISRUPTED) or replica.exit_code == Exit.UNAVAILABLE:
         return False
     # After a crash in training, its successors usually fail on the same mini-batch.
-    continues_crash_loop = history.crashes > history.start_failures and not others_can_train(draft, member)
+    continues_crash_loop = history.crashes > history.start_failures and not _others_can_train(draft, member)
     return (replica.exit_code == Exit.BROKEN or not member.joined) and not continues_crash_loop
 
 
@@ -74,7 +74,7 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     fact = f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}"
     draft.set_remark(Remark(reasons.WORKER_CANNOT_START, fact, remedy))
     draft.update_history(rank, start_failures=draft.history(rank).start_failures + 1)
-    if others_can_train(draft, member):
+    if _others_can_train(draft, member):
         history = draft.history(rank)
         retry_at = draft.now + delay_after(history, pods=draft.observed.uses_pods)
         draft.update_history(
@@ -96,11 +96,11 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
 
 def forget_resolved_failures(draft: PlanBuilder) -> None:
     """Remove the warning WorkerCannotStart once every affected rank has trained or was scaled away."""
-    if describe_start_failure(draft) and not has_start_failures(draft):
+    if describe_start_failure(draft) and not _has_start_failures(draft):
         draft.remove_remark(reasons.WORKER_CANNOT_START)
 
 
-def has_start_failures(draft: PlanBuilder) -> bool:
+def _has_start_failures(draft: PlanBuilder) -> bool:
     """Whether some rank has failed to start and has not trained since, so that any new process may fail."""
     total = draft.spec.aggregation.total
     return any(history.start_failures for history in draft.status.ranks if history.rank < total)
@@ -120,7 +120,7 @@ def describe_likely_cause(draft: PlanBuilder, facts: frozenset[Fact]) -> str:
     return f"{source} may have changed since the job started"
 
 
-def others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
+def _others_can_train(draft: PlanBuilder, member: MemberIntent) -> bool:
     """Whether enough workers besides `member` have joined and still run, even between two aggregators."""
     others = (other for other in draft.status.members if other.rank != member.rank and other.joined)
     replicas = draft.replicas_of(others)
@@ -145,7 +145,7 @@ def retry_or_stop(draft: PlanBuilder, member: MemberIntent, replica: Replica) ->
     tries = draft.history(member.rank).start_failures + 1
     draft.update_history(member.rank, start_failures=tries)
     draft.update(refused_at=draft.now, last_failure=summarize_cause(fact))
-    if tries >= _REFUSED_TRIES and not others_can_train(draft, member) and can_restart(draft):
+    if tries >= _REFUSED_TRIES and not _others_can_train(draft, member) and can_restart(draft):
         message = (
             f"{fact}; too few other workers are left to train, so the job stops; undo the change if it was "
             "not meant for this job, and resume the job"
@@ -167,11 +167,11 @@ def retry_or_stop(draft: PlanBuilder, member: MemberIntent, replica: Replica) ->
 def why_no_replacement(draft: PlanBuilder) -> str:
     """Return why no slow worker may be replaced while new workers are turned away; else an empty string."""
     refused_at = draft.status.refused_at
-    if refused_at is None or not (has_start_failures(draft) or draft.now < refused_at + _PAUSE_SECONDS):
+    if refused_at is None or not (_has_start_failures(draft) or draft.now < refused_at + _PAUSE_SECONDS):
         return ""
     return "new workers are turned away, as they do not run the job's program"
 
 
 def new_workers_may_fail(draft: PlanBuilder) -> bool:
     """Whether a running worker that the job gives up might get no successor."""
-    return draft.status.refused_at is not None or has_start_failures(draft)
+    return draft.status.refused_at is not None or _has_start_failures(draft)

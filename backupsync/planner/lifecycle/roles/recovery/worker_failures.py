@@ -61,8 +61,7 @@ def is_restarting(draft: PlanBuilder, member: MemberIntent) -> bool:
     return _restart_requested(draft, member) or member.starts > member.joined_start
 
 
-def is_late_to_join(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a running worker has not joined the aggregator yet, although another worker has."""
+def _is_late_to_join(draft: PlanBuilder, member: MemberIntent) -> bool:
     agg = draft.aggregator
     if agg is None or member.joined or member.running_since is None:
         return False
@@ -131,7 +130,6 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
 
 
 def _check_live_worker(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    """Replace a worker that is lost, terminating or unresponsive, and count its in-place restarts."""
     if replica.node_lost:
         _replace(draft, member, *failures.on_lost_node(replica))
     elif replica.stopping:
@@ -270,10 +268,9 @@ def _restart_in_place(draft: PlanBuilder, member: MemberIntent, replica: Replica
 
 
 def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    """Replace a running worker that has not joined or has lost its connection, after a timeout."""
     if member.candidate:
         return
-    not_joined = is_late_to_join(draft, member)
+    not_joined = _is_late_to_join(draft, member)
     lost = not_joined or draft.is_unresponsive(member)
     # Without the shards, no worker can join.
     since = failures.track_silence(draft, replica.id, silent=lost and not draft.missing_shards)
@@ -321,7 +318,6 @@ def _drop_surge_replica(draft: PlanBuilder, candidate: MemberIntent, detail: str
 
 
 def _replace(draft: PlanBuilder, member: MemberIntent, what: str, detail: str, kind: FailureKind) -> None:
-    """Count a worker's failure, and record a successor. A candidate is only dropped."""
     if kind == "crash":
         record_crash(draft, member, draft.replicas[member.id])
     if member.candidate:

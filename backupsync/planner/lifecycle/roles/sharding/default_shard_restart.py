@@ -66,7 +66,6 @@ def check_default_shards(draft: PlanBuilder) -> None:
 
 
 def _check_memory(draft: PlanBuilder) -> None:
-    """Raise the shards' memory request to the aggregator's estimate, or give up if their limit is lower."""
     state = draft.status.default_shards
     needs = draft.status.memory_needs
     if needs is None or needs.is_tiny or needs.shards != draft.spec.aggregation.shard_replicas:
@@ -156,7 +155,6 @@ def _refused_shards(draft: PlanBuilder) -> Iterator[_Obstacle]:
 
 
 def _pending_shards(draft: PlanBuilder) -> Iterator[_Obstacle]:
-    """Yield the pending shards, once the workers have got further than they have."""
     for shard in draft.current_shards:
         pod = draft.replicas.get(shard.id)
         if pod is None or pod.phase != "Pending":

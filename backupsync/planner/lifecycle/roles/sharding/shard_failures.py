@@ -118,7 +118,6 @@ def _await_return(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> N
 
 
 def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) -> None:
-    """Replace a running shard that the aggregator has lost or that does not connect, after a timeout."""
     agg = draft.aggregator
     state = draft.shard_states.get(shard.id)
     unconnected = state == "Lost" or (state is None and replica.phase == "Running")
@@ -140,7 +139,6 @@ def _handle_silence(draft: PlanBuilder, shard: ShardIntent, replica: Replica) ->
 
 
 def _replace_lost(draft: PlanBuilder, shard: ShardIntent, replica: Replica, detail: str) -> None:
-    """Replace a shard that still runs but no longer answers, with a new one that avoids its node."""
     # The cause may be a node that still looks ready, or a pause of the aggregator. So only a loss that
     # stops training, and repeats before the job has got further, counts as a crash.
     repeats = draft.history(shard.index, "shard").losses > 0
@@ -155,7 +153,6 @@ def _replace_lost(draft: PlanBuilder, shard: ShardIntent, replica: Replica, deta
 
 
 def _timeout(draft: PlanBuilder, shard: ShardIntent, *, lost: bool) -> float:
-    """Return how long a running shard may lack a connection to the aggregator before it is replaced."""
     if lost:
         return POD_EXIT_SECONDS if draft.observed.uses_pods else failures.EXIT_GRACE_SECONDS
     timeout = failures.lost_timeout(draft)
@@ -165,7 +162,6 @@ def _timeout(draft: PlanBuilder, shard: ShardIntent, *, lost: bool) -> float:
 def _replace(
     draft: PlanBuilder, shard: ShardIntent, what: str, detail: str, kind: FailureKind, suspect: str = ""
 ) -> None:
-    """Count a shard's failure, and record a successor that avoids `suspect`. A candidate is cancelled."""
     if shard.candidate:
         where = on_node(failures.node_of(draft, shard.id)) if kind == "crash" else ""
         cancel_move(draft, shard, f"it {what}{where}: {detail}")

@@ -111,6 +111,5 @@ def _would_stay_crowded(draft: PlanBuilder, shard: ShardIntent, node: str) -> bo
 
 
 def _workers(draft: PlanBuilder) -> list[Replica]:
-    """Return the pods of the current workers that have not exited and are not terminating."""
     pods = draft.replicas_of(member for member in draft.status.members if not member.candidate)
     return [pod for pod in pods if pod.phase != "Exited" and not pod.stopping]

@@ -74,7 +74,6 @@ def _has_stopping_worker(draft: PlanBuilder) -> bool:
 
 
 def _free_quota(draft: PlanBuilder, shard: ReplicaId) -> None:
-    """Stop workers that have not joined and that training can spare, so that a shard fits the quota."""
     workers = _workers_by_progress(draft)
     kept = draft.spec.aggregation.workers
     if draft.required_workers < kept and not draft.wait_until(_last_stop(draft) + NO_ROOM_SECONDS):
@@ -86,7 +85,6 @@ def _free_quota(draft: PlanBuilder, shard: ReplicaId) -> None:
 
 
 def _free_node(draft: PlanBuilder, shard: Replica) -> None:
-    """Make room for an unschedulable shard by stopping one scheduled worker, if training can spare one."""
     workers = _workers_by_progress(draft)
     spares = workers[draft.required_workers :]
     since = max(shard.created or 0.0, _last_stop(draft))
@@ -102,7 +100,6 @@ def _free_node(draft: PlanBuilder, shard: Replica) -> None:
 
 
 def _worker_leaving_most_room(draft: PlanBuilder, workers: list[MemberIntent]) -> MemberIntent:
-    """Choose a worker on the usable node with the fewest shards, and then the fewest workers."""
     shard_counts = Counter(pod.node for pod in draft.running_replicas("shard"))
     worker_counts = workers_per_node(draft)
 
@@ -121,7 +118,6 @@ def _last_stop(draft: PlanBuilder) -> float:
 
 
 def _workers_by_progress(draft: PlanBuilder) -> list[MemberIntent]:
-    """Return the workers that have pods, in the order joined, running, scheduled, and without a node."""
     pods = {pod.id: pod for pod in draft.running_replicas("worker")}
     members = [member for member in draft.status.members if member.id in pods and not member.candidate]
     members.sort(key=lambda m: (not pods[m.id].node, pods[m.id].phase == "Pending", not m.joined, m.rank))
