@@ -7,12 +7,7 @@ import posixpath
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
-from backupsync.planner.kube.names import (
-    CHECKPOINT_DIRECTORY,
-    SCRATCH_DIRECTORY,
-    WARM_START_DIRECTORY,
-    claim_name,
-)
+from backupsync.planner.kube import names
 from backupsync.planner.kube.template_validation import container_of, pod_spec_of
 from backupsync.planner.lifecycle.types.observed import Role
 from backupsync.runtime.working_directory import OWN_DIRECTORY
@@ -38,7 +33,7 @@ class CheckpointLocation(NamedTuple):
     @property
     def traces(self) -> str:
         """The directory for the traces: that of the checkpoints on a durable volume, or else an emptyDir."""
-        return self.directory if self.durable and self.kind != "Store" else SCRATCH_DIRECTORY
+        return self.directory if self.durable and self.kind != "Store" else names.SCRATCH_DIRECTORY
 
 
 class SharedStorage(NamedTuple):
@@ -63,20 +58,20 @@ def checkpoint_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
     stored = "the script's files are stored in" if role != "aggregator" else "checkpoints are stored in"
     absolute_path = path if path is not None and path.startswith("/") else ""
     relative_path = path if path is not None and not absolute_path else ""
-    mount = _mount_of(job, absolute_path or CHECKPOINT_DIRECTORY, role)
+    mount = _mount_of(job, absolute_path or names.CHECKPOINT_DIRECTORY, role)
     if mount is not None:
-        directory = absolute_path or _join(CHECKPOINT_DIRECTORY, relative_path)
+        directory = absolute_path or _join(names.CHECKPOINT_DIRECTORY, relative_path)
         durable = mount not in _ephemeral_volumes(job, role)
         text = f"{stored} {directory} on the template's volume {mount}"
         if not durable:
             text = f"{text}, which {_NOT_DURABLE[role]}"
         return CheckpointLocation("Template", directory, durable, text, role)
     if claim is not None:
-        directory = _join(CHECKPOINT_DIRECTORY, relative_path, run_directory(job, uid))
+        directory = _join(names.CHECKPOINT_DIRECTORY, relative_path, run_directory(job, uid))
         text = f"{stored} {directory} on the job's PersistentVolumeClaim"
         return CheckpointLocation("Claim", directory, True, text, role)
     text = f"{stored} an emptyDir, which {_NOT_DURABLE[role]}; set spec.checkpoint.storage to keep them"
-    return CheckpointLocation("Scratch", _join(CHECKPOINT_DIRECTORY, relative_path), False, text, role)
+    return CheckpointLocation("Scratch", _join(names.CHECKPOINT_DIRECTORY, relative_path), False, text, role)
 
 
 def run_directory(job: BackupSyncJob, uid: str) -> str:
@@ -102,7 +97,7 @@ def aggregator_location(job: BackupSyncJob, uid: str) -> CheckpointLocation:
         has_earlier_trace = job.spec.checkpoint.run_directory or uid != run_directory(job, uid)
         below = uid if has_earlier_trace else ""
         return place._replace(directory=_join(place.directory, OWN_DIRECTORY, below), role="aggregator")
-    return CheckpointLocation("Scratch", SCRATCH_DIRECTORY, False, "")
+    return CheckpointLocation("Scratch", names.SCRATCH_DIRECTORY, False, "")
 
 
 def can_share(job: BackupSyncJob, place: CheckpointLocation, role: Role) -> bool:
@@ -202,11 +197,13 @@ def warm_start_of(job: BackupSyncJob) -> WarmStart | None:
     source = job.spec.checkpoint.from_
     if source is None or job.spec.checkpoint.resume_from:  # the earlier job has made the warm start
         return None
-    claim = source.claim if source.job is None else claim_name(source.job)
+    claim = source.claim if source.job is None else names.claim_name(source.job)
     if claim is None:
         return WarmStart(str(source.path), None)
-    is_own_claim = claim == claim_name(job.metadata.name) and checkpoint_location(job, "").kind == "Claim"
-    mount = CHECKPOINT_DIRECTORY if is_own_claim else WARM_START_DIRECTORY
+    is_own_claim = (
+        claim == names.claim_name(job.metadata.name) and checkpoint_location(job, "").kind == "Claim"
+    )
+    mount = names.CHECKPOINT_DIRECTORY if is_own_claim else names.WARM_START_DIRECTORY
     return WarmStart(_join(mount, (source.path or "").lstrip("/")), claim, is_own_claim)
 
 

@@ -23,31 +23,10 @@ from typing import Final
 from msgspec import structs
 
 from backupsync import reasons
+from backupsync.planner.stragglers import detection, remediation, remediation_history
 from backupsync.planner.stragglers.break_even import retry_threshold
 from backupsync.planner.stragglers.break_even_assessment import apply_break_even_rule
-from backupsync.planner.stragglers.detection import (
-    advance_window,
-    all_slow,
-    assessed_members,
-    count_window,
-    is_fresh,
-    measure_window,
-    readings_of,
-    windows_ahead,
-    windows_needed,
-)
 from backupsync.planner.stragglers.diagnosis import Context, diagnose
-from backupsync.planner.stragglers.remediation import (
-    RuleResult,
-    decide,
-    threshold_candidates,
-    update_breaker,
-)
-from backupsync.planner.stragglers.remediation_history import (
-    check_outcome,
-    recent_remediations,
-    with_suspicions,
-)
 from backupsync.planner.stragglers.samples import Samples
 from backupsync.planner.stragglers.surges import Outcome
 from backupsync.planner.stragglers.types import (
@@ -80,7 +59,7 @@ def assess(
         history = _without_break_even(history)
 
     # 1. Check the remediation in progress.
-    outcome = check_outcome(spec, job, history, now)
+    outcome = remediation_history.check_outcome(spec, job, history, now)
     if samples.problem:
         return _unassessed(job, outcome, "MetricsUnavailable", samples.problem, samples)
     if job.progress_phase not in ASSESSED_PHASES:
@@ -90,7 +69,7 @@ def assess(
 
     # 2. Count the latest window.
     stored = outcome.history
-    is_new_window = is_fresh(samples, stored)
+    is_new_window = detection.is_fresh(samples, stored)
     ctx, counted, why_breaker_opens = _take_window(spec, job, samples, stored, now)
 
     # 3. Apply the job's rule.
@@ -110,24 +89,26 @@ def _take_window(
     spec: StragglerSpec, job: JobView, samples: Samples, history: StragglerHistory, now: float
 ) -> tuple[Context, StragglerHistory, str]:
     """Count the latest window once. Returns the context, the history, and why the breaker opens, if so."""
-    is_new_window = is_fresh(samples, history)
-    readings = readings_of(spec, job, samples)
+    is_new_window = detection.is_fresh(samples, history)
+    readings = detection.readings_of(spec, job, samples)
     if is_new_window:
-        history = advance_window(spec, job, samples, history, readings)
-    window = measure_window(spec, job, readings, _records_by_rank(history))
+        history = detection.advance_window(spec, job, samples, history, readings)
+    window = detection.measure_window(spec, job, readings, _records_by_rank(history))
     why_breaker_opens = ""
     if is_new_window:
-        history, why_breaker_opens = update_breaker(spec, job, samples, window, history)
-        history = count_window(spec, job, window, readings, history)
-        history = structs.replace(history, steps=tuple(recent_remediations(spec, history, now)))
+        history, why_breaker_opens = remediation.update_breaker(spec, job, samples, window, history)
+        history = detection.count_window(spec, job, window, readings, history)
+        history = structs.replace(
+            history, steps=tuple(remediation_history.recent_remediations(spec, history, now))
+        )
     ctx = Context(
         spec=spec,
         job=job,
         window=window,
         readings=readings,
         records=_records_by_rank(history),
-        windows_left=windows_ahead(spec, job, samples),
-        all_slow=all_slow(job, history),
+        windows_left=detection.windows_ahead(spec, job, samples),
+        all_slow=detection.all_slow(job, history),
         now=now,
         fault_domains=job.fault_domains(),
     )
@@ -136,20 +117,20 @@ def _take_window(
 
 def _apply_threshold_rule(
     ctx: Context, stored: StragglerHistory, counted: StragglerHistory, *, is_new_window: bool, may_act: bool
-) -> RuleResult:
+) -> remediation.RuleResult:
     verdicts = {reading.member.rank: diagnose(ctx, reading) for reading in ctx.readings}
-    history = with_suspicions(ctx.job, stored, counted, ctx.now, verdicts)
-    candidates = threshold_candidates(ctx, verdicts)
-    return RuleResult(
+    history = remediation_history.with_suspicions(ctx.job, stored, counted, ctx.now, verdicts)
+    candidates = remediation.threshold_candidates(ctx, verdicts)
+    return remediation.RuleResult(
         verdicts=verdicts,
         events=list(_rank_events(stored, history, verdicts)),
-        decision=decide(ctx, candidates, history, may_act=may_act and is_new_window),
+        decision=remediation.decide(ctx, candidates, history, may_act=may_act and is_new_window),
         is_fresh=is_new_window,
     )
 
 
 def _report(
-    ctx: Context, samples: Samples, outcome: Outcome, result: RuleResult, why_breaker_opens: str
+    ctx: Context, samples: Samples, outcome: Outcome, result: remediation.RuleResult, why_breaker_opens: str
 ) -> Assessment:
     decision = result.decision
     history, one_time_events = _one_time_events(ctx, decision.history)
@@ -178,7 +159,7 @@ def _report(
 def _unassessed(job: JobView, outcome: Outcome, guard: str, why: str, samples: Samples) -> Assessment:
     records = _records_by_rank(outcome.history)
     verdicts = {}
-    for rank, member in sorted(assessed_members(job).items()):
+    for rank, member in sorted(detection.assessed_members(job).items()):
         record = records.get(rank)
         is_straggler = record is not None and record.straggler
         verdicts[rank] = WorkerHealth(
@@ -293,7 +274,7 @@ def _breaker_events(before: StragglerHistory, after: StragglerHistory, why: str)
 def _job_events(
     spec: StragglerSpec, job: JobView, history: StragglerHistory, windows_left: float | None
 ) -> Iterator[Event]:
-    needed = windows_needed(spec, job.backups)
+    needed = detection.windows_needed(spec, job.backups)
     is_short = windows_left is not None and history.windows + windows_left < needed
     if is_short and job.rule is StragglerRule.THRESHOLD:
         message = (

@@ -11,13 +11,7 @@ from typing import cast
 from msgspec import structs
 
 from backupsync.analysis.waiting.slow_workers import SlowWorker
-from backupsync.planner.stragglers import break_even
-from backupsync.planner.stragglers.break_even_messages import (
-    describe_cost,
-    describe_not_slow,
-    describe_slow,
-    name_worker,
-)
+from backupsync.planner.stragglers import break_even, break_even_messages
 from backupsync.planner.stragglers.break_even_records import BreakEvenRecords
 from backupsync.planner.stragglers.detection import Reading
 from backupsync.planner.stragglers.diagnosis import Context, diagnose
@@ -75,7 +69,7 @@ def _health(records: BreakEvenRecords, reading: Reading) -> WorkerHealth:
             ratio=worker.slowdown,
             cause=cast("Cause", worker.cause),
             lost_seconds=worker.lost_seconds,
-            reason=describe_slow(
+            reason=break_even_messages.describe_slow(
                 ctx.job,
                 worker,
                 records.price,
@@ -86,7 +80,7 @@ def _health(records: BreakEvenRecords, reading: Reading) -> WorkerHealth:
     measure = ctx.measure(member.rank)
     if records.exceeds_thresholds(member.rank) or (measure is not None and measure.slow):
         return diagnose(ctx, reading)
-    state, reason = describe_not_slow(
+    state, reason = break_even_messages.describe_not_slow(
         member,
         records.follow_ups.get(member.rank),
         is_alone=len(records.readings) == 1,
@@ -169,11 +163,11 @@ def _due(
             together = f"; {len(group)} slow workers have together cost {lost_seconds:,.0f} s"
         for worker in group:
             reading = records.readings[worker.rank]
-            cost = describe_cost(worker, records.price) + together
+            cost = break_even_messages.describe_cost(worker, records.price) + together
             yield Candidate(
                 reading=reading,
                 because=f"it {cost}",
-                facts=f"{name_worker(reading.member)} {cost}",
+                facts=f"{break_even_messages.name_worker(reading.member)} {cost}",
                 loss_rate=loss_rate,
                 restart_first=_restarts_first(records, verdicts[worker.rank]),
                 guard=_guard(records, worker.rank, loss_rate),

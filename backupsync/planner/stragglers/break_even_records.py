@@ -8,12 +8,7 @@ from msgspec import structs
 
 from backupsync import reasons
 from backupsync.analysis.waiting.slow_workers import SlowWorker
-from backupsync.planner.stragglers import break_even
-from backupsync.planner.stragglers.break_even_messages import (
-    detected_event,
-    recovered_event,
-    too_many_slow_event,
-)
+from backupsync.planner.stragglers import break_even, break_even_messages
 from backupsync.planner.stragglers.detection import Reading, place_of, required_slow_windows
 from backupsync.planner.stragglers.diagnosis import Context
 from backupsync.planner.stragglers.follow_ups import (
@@ -299,14 +294,16 @@ class BreakEvenRecords:
         """Count one more block at normal speed. The last of `FOLLOW_UP_BLOCKS` completes the recovery."""
         if record.fast_blocks + 1 < FOLLOW_UP_BLOCKS:
             return structs.replace(record, fast_blocks=record.fast_blocks + 1)
-        self.events.append(recovered_event(self.readings[record.rank].member))
+        self.events.append(break_even_messages.recovered_event(self.readings[record.rank].member))
         return _recovered(record)
 
     def _announce(self, rank: int, verdict: WorkerHealth) -> None:
         record = self.ranks[rank]
         if reasons.STRAGGLER_DETECTED not in record.told:
             self.ranks[rank] = structs.replace(record, told=(*record.told, reasons.STRAGGLER_DETECTED))
-            self.events.append(detected_event(self.readings[rank].member, verdict, self.price))
+            self.events.append(
+                break_even_messages.detected_event(self.readings[rank].member, verdict, self.price)
+            )
 
     def _with_place(self, record: RankRecord, member: MemberView) -> RankRecord:
         """Note the node on which a rank is slow, unless a useless replacement has left several on record."""
@@ -340,7 +337,7 @@ class BreakEvenRecords:
         blocks = BREAKER_BLOCKS if has_too_many else max(0, self._state.breaker_blocks - 1)
         self._state = structs.replace(self._state, breaker_blocks=blocks)
         if has_too_many and not was_open and not self._history.breaker_open:
-            self.events.append(too_many_slow_event(len(confirmed), len(self.readings)))
+            self.events.append(break_even_messages.too_many_slow_event(len(confirmed), len(self.readings)))
 
     def _update_missed_saving(self) -> None:
         if not self.misses_saving():

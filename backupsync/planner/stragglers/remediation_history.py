@@ -9,13 +9,7 @@ from typing import Final
 from msgspec import structs
 
 from backupsync.analysis.waiting.causes import CAUSES
-from backupsync.planner.stragglers.surges import (
-    Outcome,
-    check_surge,
-    follow_ups_in_progress,
-    replaced_event,
-    with_room_wait,
-)
+from backupsync.planner.stragglers import surges
 from backupsync.planner.stragglers.types import (
     JobView,
     NodeSuspicion,
@@ -37,29 +31,29 @@ _USEFUL_SHARE: Final = 0.5
 """A move to another slow node is worthwhile only if at most this fraction of the delay would remain."""
 
 
-def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, now: float) -> Outcome:
+def check_outcome(spec: StragglerSpec, job: JobView, history: StragglerHistory, now: float) -> surges.Outcome:
     """Check whether a straggler's restart or replacement has finished, continues, or must be cancelled."""
     under_way = history.under_way
     if under_way is None:
-        return Outcome(history=history)
+        return surges.Outcome(history=history)
     if under_way.kind == "Surge" and not job.restarts_all:
         nodes = {member.rank: member.node for member in job.members if not member.candidate}
         slow_nodes = useless_nodes(history, nodes, now)
-        return check_surge(spec, job, history, under_way, now, slow_nodes=slow_nodes)
+        return surges.check_surge(spec, job, history, under_way, now, slow_nodes=slow_nodes)
     member = next((m for m in job.members if m.rank == under_way.rank and not m.candidate), None)
     finished = structs.replace(history, under_way=None)
     if member is None and under_way.rank >= job.workers + job.backups:
-        return Outcome(history=finished)
+        return surges.Outcome(history=finished)
     if job.restarts_all:  # the planner ends it if it is cancelled
         if member is None or not member.ready or member.attempt == under_way.attempt:
-            return Outcome(history=history)
-        notice = replaced_event(history, under_way, member)
-        return Outcome(history=with_room_wait(finished, RoomWait()), notices=(notice,))
+            return surges.Outcome(history=history)
+        notice = surges.replaced_event(history, under_way, member)
+        return surges.Outcome(history=surges.with_room_wait(finished, RoomWait()), notices=(notice,))
     if member is not None and member.attempt != under_way.attempt:
-        return Outcome(history=finished)
+        return surges.Outcome(history=finished)
     has_restarted = member is not None and member.start > under_way.start and member.ready
     is_overdue = now - under_way.at >= spec.surge.pending_seconds
-    return Outcome(history=finished if has_restarted or is_overdue else history)
+    return surges.Outcome(history=finished if has_restarted or is_overdue else history)
 
 
 def useless_nodes(history: StragglerHistory, nodes: Mapping[int, str], now: float) -> set[str]:
@@ -68,7 +62,7 @@ def useless_nodes(history: StragglerHistory, nodes: Mapping[int, str], now: floa
     These are the nodes on which the same ranks were slow before, and those that the job has recently found
     about as slow, unless a worker is fast there. `nodes` has each rank's current node.
     """
-    follow_ups = {follow_up.rank: follow_up for follow_up in follow_ups_in_progress(history)}
+    follow_ups = {follow_up.rank: follow_up for follow_up in surges.follow_ups_in_progress(history)}
     if not follow_ups:
         return set()
     excess = max(follow_up.slowdown for follow_up in follow_ups.values()) - 1

@@ -20,14 +20,8 @@ from backupsync.planner.lifecycle.types.actions import (
 )
 from backupsync.planner.lifecycle.types.observed import Rejection
 from backupsync_operator.clock import loop_time
-from backupsync_operator.controller import dry_run
+from backupsync_operator.controller import child_objects, dry_run
 from backupsync_operator.controller.aggregator_poller import AggregatorPollers
-from backupsync_operator.controller.child_objects import (
-    MAX_CONCURRENT_PODS,
-    ChildObjects,
-    only_workers,
-    rejection,
-)
 from backupsync_operator.controller.network_policies import NetworkPolicies
 from backupsync_operator.k8s.api import Api, ApiError, Invalid, NotFound
 from backupsync_operator.k8s.event_recorder import EventRecorder
@@ -56,7 +50,7 @@ class Executor:
         self,
         api: Api,
         store: InformerCache,
-        children: ChildObjects,
+        children: child_objects.ChildObjects,
         pollers: AggregatorPollers,
         events: EventRecorder,
     ) -> None:
@@ -80,7 +74,7 @@ class Executor:
         for action in plan.actions:
             if not isinstance(action, Start | Stop):
                 failures += await _gather_errors(self._act(record, action))
-        concurrency = asyncio.Semaphore(MAX_CONCURRENT_PODS)
+        concurrency = asyncio.Semaphore(child_objects.MAX_CONCURRENT_PODS)
         stops = (action for action in plan.actions if isinstance(action, Stop))
         failures += await _gather_errors(*(self._stop(record, context, stop, concurrency) for stop in stops))
         starts, surges = _split_starts(plan)
@@ -98,7 +92,7 @@ class Executor:
             if starts or surges:
                 steps.append(self._children.ensure_secret(record, context))
             failures += await _gather_errors(*steps)
-        rejections = tuple(rejection(f) for f in failures if isinstance(f, Invalid))
+        rejections = tuple(child_objects.rejection(f) for f in failures if isinstance(f, Invalid))
         if len(rejections) < len(failures):
             raise next(failure for failure in failures if not isinstance(failure, Invalid))
         if backoff_seconds > 0:
@@ -174,9 +168,9 @@ class Executor:
             try:
                 self._children.check_claim(record, context)
             except Invalid as error:
-                return (rejection(error),)
+                return (child_objects.rejection(error),)
         at_once = (
-            1 if backoff.rejected_tries else MAX_CONCURRENT_PODS
+            1 if backoff.rejected_tries else child_objects.MAX_CONCURRENT_PODS
         )  # after a rejection, try one pod at a time
         return await self._children.start(record, context, [action.replica for action in starts], at_once)
 
@@ -237,7 +231,9 @@ def _grace_seconds(action: Stop, context: JobContext) -> float | None:
 
 def _remaining_backoff(backoff: CreationBackoff, starts: list[Start]) -> float:
     """Return the seconds until these pods may be created. Rejected workers never delay other roles."""
-    if any(start.replica.role != "worker" for start in starts) and only_workers(backoff.rejections):
+    if any(start.replica.role != "worker" for start in starts) and child_objects.only_workers(
+        backoff.rejections
+    ):
         return 0.0
     return backoff.until - loop_time()
 

@@ -6,16 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from backupsync.planner.kube import names
-from backupsync.planner.kube.checkpoint_storage import (
-    CheckpointLocation,
-    WarmStart,
-    aggregator_location,
-    checkpoint_location,
-    training_uid,
-    warm_start_of,
-    writes_checkpoints,
-)
+from backupsync.planner.kube import checkpoint_storage, names
 from backupsync.planner.kube.shared_claims import UserVolume
 from backupsync.planner.kube.template_validation import fields_of, pod_spec_of
 from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION
@@ -97,7 +88,7 @@ class JobContext:
 
         That is `checkpoint.resumeFrom` except in a DDP job, else a restored job's original uid, else its own.
         """
-        return training_uid(self.job, self.status.origin or self.uid)
+        return checkpoint_storage.training_uid(self.job, self.status.origin or self.uid)
 
     @property
     def resume_uid(self) -> str:
@@ -117,19 +108,19 @@ class JobContext:
         return len(running) or self.job.spec.aggregation.shard_replicas
 
     @property
-    def place(self) -> CheckpointLocation:
+    def place(self) -> checkpoint_storage.CheckpointLocation:
         """Where the checkpoints are stored."""
-        return checkpoint_location(self.job, self.run_uid)
+        return checkpoint_storage.checkpoint_location(self.job, self.run_uid)
 
     @property
-    def aggregator_place(self) -> CheckpointLocation:
+    def aggregator_place(self) -> checkpoint_storage.CheckpointLocation:
         """Where the aggregator writes its files, such as the trace. It differs from `place` in a DDP job."""
-        return aggregator_location(self.job, self.run_uid)
+        return checkpoint_storage.aggregator_location(self.job, self.run_uid)
 
     @property
-    def warm_start(self) -> WarmStart | None:
+    def warm_start(self) -> checkpoint_storage.WarmStart | None:
         """The source in `checkpoint.from`; None once the job has started, because it may be gone by then."""
-        return None if self.status.begun else warm_start_of(self.job)
+        return None if self.status.begun else checkpoint_storage.warm_start_of(self.job)
 
     def runs_program(self, role: Role) -> bool:
         """Whether a role's pods need the user's code: workers always, the others for its optimizer."""
@@ -137,7 +128,7 @@ class JobContext:
 
     def writes_checkpoints(self, role: Role) -> bool:
         """Whether the pods of a role get access to the job's checkpoints."""
-        return writes_checkpoints(self.job, role)
+        return checkpoint_storage.writes_checkpoints(self.job, role)
 
     def owner(self, *, blocks_deletion: bool = False) -> dict[str, Any]:
         """Return the `ownerReferences` entry that makes the job the owner of an object."""

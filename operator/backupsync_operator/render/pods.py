@@ -21,7 +21,7 @@ from backupsync.planner.lifecycle.types.observed import ReplicaId, Role
 from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.spec.quantities import parse_quantity
 from backupsync_operator.k8s.nodes import tolerated_nodes
-from backupsync_operator.render import project, shard_placement, shards, worker_code
+from backupsync_operator.render import pod_defaults, project, shard_placement, shards, worker_code
 from backupsync_operator.render.containers import (
     complete_container,
     environment,
@@ -37,11 +37,6 @@ from backupsync_operator.render.context import (
     default_grace_seconds,
     main_container,
     unknown_metadata,
-)
-from backupsync_operator.render.pod_defaults import (
-    apply_defaults,
-    apply_runtime_class,
-    resources_with_defaults,
 )
 from backupsync_operator.render.scheduling import (
     HOSTNAME_LABEL,
@@ -85,7 +80,7 @@ def pod(context: JobContext, replica: ReplicaId) -> dict[str, Any]:
     spec["securityContext"] = _pod_security(context, replica.role, spec.get("securityContext") or {})
     has_gpus = gpus_of(_resources(context, replica.role)) > 0
     # The main container depends on the RuntimeClass.
-    apply_runtime_class(spec, context.defaults[replica.role], has_gpus=has_gpus)
+    pod_defaults.apply_runtime_class(spec, context.defaults[replica.role], has_gpus=has_gpus)
     _complete_containers(context, replica, spec)
     if added := init_containers(context, replica.role, spec):
         spec["initContainers"] = [*added, *(spec.get("initContainers") or ())]
@@ -124,7 +119,7 @@ def _add_preferences(
     if suspected := [node for node in planned.suspected if node not in planned.left]:
         spec["affinity"] = avoid_nodes(spec.get("affinity"), suspected)
     peers = {names.UID_LABEL: context.uid, names.ROLE_LABEL: replica.role}
-    apply_defaults(spec, context.defaults[replica.role], peers, spreads=not planned.suspected)
+    pod_defaults.apply_defaults(spec, context.defaults[replica.role], peers, spreads=not planned.suspected)
     handled = (*planned.left, *planned.suspected)
     if found_slow := [node for node in context.suspected if node not in handled]:
         spec["affinity"] = avoid_nodes(spec.get("affinity"), found_slow)
@@ -278,7 +273,9 @@ def _resources(context: JobContext, role: Role) -> dict[str, Any]:
     given = container_of(context.job, role).get("resources")
     pod_wide = pod_spec_of(context.job, role).get("resources")
     # The defaults might conflict with pod-level resources.
-    resources = dict(given or {}) if pod_wide else resources_with_defaults(given, context.defaults[role])
+    resources = (
+        dict(given or {}) if pod_wide else pod_defaults.resources_with_defaults(given, context.defaults[role])
+    )
     mebibytes = context.status.default_shards.mebibytes
     if role == "shard" and mebibytes and requests_estimated_memory(context.job):
         requests = resources.get("requests") or {}

@@ -8,15 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Self
 
 from backupsync import reasons
-from backupsync.planner.kube import names
-from backupsync.planner.kube.job_status import (
-    ConditionJson,
-    JobObservation,
-    condition_json,
-    observed_status,
-    time_of,
-    with_stalled,
-)
+from backupsync.planner.kube import job_status, names
 from backupsync.planner.kube.template_validation import TEMPLATE_REASONS, template_warnings
 from backupsync.planner.lifecycle.state.descriptions import straggler_ranks, truncate_middle
 from backupsync.planner.lifecycle.types.observed import Replica
@@ -35,16 +27,18 @@ MAX_TEXT_LENGTH = 1024
 
 
 def rejected_conditions(
-    old: Sequence[ConditionJson], reason: reasons.Reason, message: str, generation: int, now: float
-) -> list[ConditionJson]:
+    old: Sequence[job_status.ConditionJson], reason: reasons.Reason, message: str, generation: int, now: float
+) -> list[job_status.ConditionJson]:
     """Return the conditions `old` with Accepted=False and Stalled=True."""
     result = {c["type"]: c for c in old}
     before = result.get("Accepted")
     condition = JobCondition(type="Accepted", status="False", reason=reason, message=message)
-    result["Accepted"] = condition_json(condition, generation) | {"lastTransitionTime": time_of(now)}
+    result["Accepted"] = job_status.condition_json(condition, generation) | {
+        "lastTransitionTime": job_status.time_of(now)
+    }
     if before is not None and before["status"] == "False":
         result["Accepted"]["lastTransitionTime"] = before["lastTransitionTime"]
-    return with_stalled(result.values())
+    return job_status.with_stalled(result.values())
 
 
 class StartRecord(NamedTuple):
@@ -87,10 +81,10 @@ def status_of(
     memory: JobStatus, view: StatusInputs, old: Mapping[str, Any] | None, now: float
 ) -> dict[str, Any]:
     """Build a job's complete new `status`, without unset fields; `old` is its current one."""
-    observation = JobObservation(
+    observation = job_status.JobObservation(
         view.job, view.generation, view.replicas, view.aggregator_ready, view.verdicts
     )
-    fields = observed_status(memory, observation, (old or {}).get("state") or "Running", now) | {
+    fields = job_status.observed_status(memory, observation, (old or {}).get("state") or "Running", now) | {
         "replicas": _effective_workers(memory, view.job),
         "selector": names.role_selector(view.job.metadata.name, "worker"),
         "remarks": _remarks(memory, view, old) or None,
@@ -127,7 +121,7 @@ def decisions_of(
     """Return the latest `status.decisions`, oldest first: those of `old`, then the new `explanation`."""
     kept = [dict(d) for d in (old or {}).get("decisions") or ()]
     old_texts = {d.get("text") for d in kept}
-    timestamp = time_of(now)
+    timestamp = job_status.time_of(now)
     fresh = [truncate_middle(text, MAX_TEXT_LENGTH) for text in explanation]
     kept += [{"time": timestamp, "text": text} for text in dict.fromkeys(fresh) if text not in old_texts]
     return kept[-MAX_DECISIONS:]

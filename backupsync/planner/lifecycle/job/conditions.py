@@ -7,21 +7,11 @@ from backupsync import reasons
 from backupsync.analysis.run_warnings.checks import SUMMED_UP
 from backupsync.planner.lifecycle.job.ineffective_settings import ineffective_settings
 from backupsync.planner.lifecycle.job.suspension import queued, why_refused
+from backupsync.planner.lifecycle.roles import pending_pods
 from backupsync.planner.lifecycle.roles.aggregator import briefly_silent, stopped_responding
 from backupsync.planner.lifecycle.roles.ddp.hangs import describe_hang, may_be_normal
-from backupsync.planner.lifecycle.roles.pending_pods import (
-    PendingPod,
-    awaits_data_shard,
-    describe_pending,
-    describe_sidecars,
-    list_pending,
-    may_be_rejected,
-)
+from backupsync.planner.lifecycle.roles.sharding import shard_redundancy
 from backupsync.planner.lifecycle.roles.sharding.shard_nodes import describe_shard_wait
-from backupsync.planner.lifecycle.roles.sharding.shard_redundancy import (
-    describe_silence,
-    set_shards_redundant,
-)
 from backupsync.planner.lifecycle.state.backoff import RESET_RULE
 from backupsync.planner.lifecycle.state.descriptions import on_node
 from backupsync.planner.lifecycle.state.plan_builder import ConditionValue, PlanBuilder
@@ -78,7 +68,7 @@ def is_editable(draft: PlanBuilder) -> bool:
 
 def _may_still_be_rejected(draft: PlanBuilder) -> bool:
     accepted = draft.find_condition("Accepted")
-    return accepted is not None and accepted.reason in _REJECTED and may_be_rejected(draft)
+    return accepted is not None and accepted.reason in _REJECTED and pending_pods.may_be_rejected(draft)
 
 
 def _permanent_rejections(draft: PlanBuilder) -> list[Rejection]:
@@ -123,7 +113,7 @@ def refresh_conditions(draft: PlanBuilder) -> None:
         draft.remove_condition("SlowShards")
     if not draft.status.active:
         draft.remove_condition("SlowAggregator")
-    set_shards_redundant(draft)
+    shard_redundancy.set_shards_redundant(draft)
     for kind in ("Succeeded", "Failed"):
         if draft.find_condition(kind) is None:
             draft.condition(kind, "False", reasons.NOT_FINISHED)
@@ -159,9 +149,11 @@ def _why_inactive(draft: PlanBuilder) -> tuple[reasons.Reason, str]:
     return reasons.SUSPENDED, "no workers run while the job is suspended"
 
 
-def _list_and_describe_pending(draft: PlanBuilder) -> tuple[list[PendingPod], str]:
-    pending = list_pending(draft) if draft.observed.uses_pods else []
-    return pending, join_clauses(describe_pending(pending), describe_sidecars(draft))
+def _list_and_describe_pending(draft: PlanBuilder) -> tuple[list[pending_pods.PendingPod], str]:
+    pending = pending_pods.list_pending(draft) if draft.observed.uses_pods else []
+    return pending, join_clauses(
+        pending_pods.describe_pending(pending), pending_pods.describe_sidecars(draft)
+    )
 
 
 def readiness_with_aggregator(draft: PlanBuilder) -> ConditionValue | None:
@@ -220,11 +212,11 @@ def readiness_with_ddp(draft: PlanBuilder) -> ConditionValue | None:
 
 
 def _assess_training_readiness(
-    draft: PlanBuilder, agg: AggregatorStatus, pending: list[PendingPod], pending_text: str
+    draft: PlanBuilder, agg: AggregatorStatus, pending: list[pending_pods.PendingPod], pending_text: str
 ) -> ConditionValue | None:
     needed = agg.required if agg.live_workers >= agg.required > 0 else draft.quorum
     workers = f"{format_count(agg.live_workers, 'live worker')}; an iteration needs {needed}"
-    if agg.reason == reasons.REDISTRIBUTED or awaits_data_shard(draft):
+    if agg.reason == reasons.REDISTRIBUTED or pending_pods.awaits_data_shard(draft):
         workers = agg.message
     if catching_up := sum(member.is_catching_up for member in agg.members):
         workers += f"; {catching_up} {'is' if catching_up == 1 else 'are'} catching up with the stream"
@@ -233,7 +225,7 @@ def _assess_training_readiness(
     missing = [] if shards else draft.missing_shards
     if missing:
         awaited = f"waiting for shard{'s' if len(missing) > 1 else ''} {format_ranks(missing)}"
-        shards = describe_silence(draft) or awaited
+        shards = shard_redundancy.describe_silence(draft) or awaited
     summary = join_clauses(shards, workers, pending_text, crash_loops)
     phase = reasons.Reason(agg.phase)
     if draft.kind.cannot_train(draft):
@@ -311,7 +303,7 @@ def _set_straggler_conditions(draft: PlanBuilder) -> None:
         draft.condition("MetricsAvailable", "Unknown", *why)
 
 
-def _root_cause(pending: list[PendingPod], otherwise: reasons.Reason) -> reasons.Reason:
+def _root_cause(pending: list[pending_pods.PendingPod], otherwise: reasons.Reason) -> reasons.Reason:
     return next((pod.reason for pod in pending if pod.reason), otherwise)
 
 

@@ -11,11 +11,7 @@ from typing import Any, Final
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.aggregator import allocate_epoch
 from backupsync.planner.lifecycle.roles.membership import fill_ranks, shards_without_room
-from backupsync.planner.lifecycle.roles.sharding.default_shards import (
-    awaits_old_pods,
-    has_default_shards,
-    is_default_shard,
-)
+from backupsync.planner.lifecycle.roles.sharding import default_shards
 from backupsync.planner.lifecycle.roles.sharding.shard_nodes import shards_await_workers
 from backupsync.planner.lifecycle.roles.sharding.shard_room import is_making_room
 from backupsync.planner.lifecycle.roles.sharding.shards import assign_shards
@@ -46,7 +42,7 @@ def wait_for_quota(draft: PlanBuilder) -> None:
     """Make a job that has never trained wait without pods while it does not fit a ResourceQuota."""
     wait = draft.status.quota_wait
     may_wait = draft.observed.uses_pods and draft.status.phase == "Pending" and not draft.status.begun
-    if (wait is None and not may_wait) or awaits_old_pods(draft.status):
+    if (wait is None and not may_wait) or default_shards.awaits_old_pods(draft.status):
         return
     if _has_enough_pods(draft):
         if wait is not None:  # the pods get the whole deadline to start
@@ -68,7 +64,7 @@ def _has_enough_workers(draft: PlanBuilder) -> bool:
 
 def _has_enough_pods(draft: PlanBuilder) -> bool:
     others = [id_ for id_ in draft.needed() if id_.role != "worker" and draft.kind.needs_aggregator]
-    if shards_await_workers(draft) or has_default_shards(draft.job):
+    if shards_await_workers(draft) or default_shards.has_default_shards(draft.job):
         others = [id_ for id_ in others if id_.role != "shard"]
     return _has_enough_workers(draft) and all(id_ in draft.replicas for id_ in others)
 
@@ -116,7 +112,7 @@ def _refusal(draft: PlanBuilder) -> str:
     if any(rejection.is_permanent for rejection in rejections):
         return ""
     missing = set(draft.intended(candidates=False)) - draft.replicas.keys()
-    missing = {id_ for id_ in missing if not is_default_shard(draft, id_)}
+    missing = {id_ for id_ in missing if not default_shards.is_default_shard(draft, id_)}
     if draft.observed.shards_follow_workers and _has_enough_workers(draft):
         missing = {id_ for id_ in missing if id_.role != "worker"}  # the shards may fit without a backup
     for rejection in rejections:

@@ -4,17 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from backupsync import reasons
-from backupsync.planner.lifecycle.job import completion
-from backupsync.planner.lifecycle.job.conditions import (
-    is_editable,
-    readiness_with_aggregator,
-    readiness_with_ddp,
-)
-from backupsync.planner.lifecycle.job.job_key import (
-    membership_is_frozen,
-    restart_with_new_key,
-    start_assigned_replicas,
-)
+from backupsync.planner.lifecycle.job import completion, conditions, job_key
 from backupsync.planner.lifecycle.job.quota_wait import wait_for_quota
 from backupsync.planner.lifecycle.job.script_completion import ends_with_scripts, wait_for_scripts
 from backupsync.planner.lifecycle.job.suspension import AGGREGATOR_SAVES, resume, suspend_if_requested
@@ -29,12 +19,7 @@ from backupsync.planner.lifecycle.moves.ddp.leaving_nodes import settle_move_dur
 from backupsync.planner.lifecycle.moves.shard_moves import follow_workers, move_shards
 from backupsync.planner.lifecycle.moves.straggler_remediation import handle_stragglers
 from backupsync.planner.lifecycle.moves.termination_notices import drain_nodes
-from backupsync.planner.lifecycle.roles import aggregator, membership, pending_pods
-from backupsync.planner.lifecycle.roles.aggregator_desired_state import (
-    pass_on_progress,
-    send_desired,
-    update_desired,
-)
+from backupsync.planner.lifecycle.roles import aggregator, aggregator_desired_state, membership, pending_pods
 from backupsync.planner.lifecycle.roles.ddp import hangs as ddp_hangs
 from backupsync.planner.lifecycle.roles.ddp import workers as ddp_workers
 from backupsync.planner.lifecycle.roles.ddp.supervisors import record_supervisors
@@ -43,18 +28,10 @@ from backupsync.planner.lifecycle.roles.recovery import crash_accounting
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import judge_crash_nodes
 from backupsync.planner.lifecycle.roles.recovery.start_failures import forget_resolved_failures
 from backupsync.planner.lifecycle.roles.recovery.worker_failures import check_workers, record_start_times
+from backupsync.planner.lifecycle.roles.sharding import shard_room, shards
 from backupsync.planner.lifecycle.roles.sharding.default_shard_restart import check_default_shards
 from backupsync.planner.lifecycle.roles.sharding.default_shards import awaits_old_pods
 from backupsync.planner.lifecycle.roles.sharding.shard_failures import check_shards
-from backupsync.planner.lifecycle.roles.sharding.shard_room import (
-    make_room_for_aggregator,
-    make_room_for_shards,
-)
-from backupsync.planner.lifecycle.roles.sharding.shards import (
-    assign_shards,
-    start_shards,
-    stop_unwanted_shards,
-)
 from backupsync.planner.lifecycle.state.descriptions import describe_size
 from backupsync.planner.lifecycle.state.plan_builder import JobKind, PlanBuilder
 from backupsync.spec import JobSpec
@@ -106,12 +83,12 @@ def _reconcile_ddp(draft: PlanBuilder) -> None:
 
 def _stop_if_requested(draft: PlanBuilder) -> bool:
     """Stop all replicas for a suspension or a new key, and return whether none may start."""
-    return suspend_if_requested(draft) or restart_with_new_key(draft)
+    return suspend_if_requested(draft) or job_key.restart_with_new_key(draft)
 
 
 def _run(draft: PlanBuilder, steps: Iterable[_Step]) -> None:
     for step in steps:
-        if step in _MEMBERSHIP_STEPS and membership_is_frozen(draft):
+        if step in _MEMBERSHIP_STEPS and job_key.membership_is_frozen(draft):
             continue
         if step in _START_STEPS and (draft.status.awaits_turn or awaits_old_pods(draft.status)):
             continue
@@ -121,7 +98,7 @@ def _run(draft: PlanBuilder, steps: Iterable[_Step]) -> None:
 
 
 def _set_start_time(draft: PlanBuilder) -> None:
-    if is_editable(draft):
+    if conditions.is_editable(draft):
         draft.update(start_time=None)  # a job that has not started can be edited freely
     elif draft.status.start_time is None:
         draft.update(start_time=draft.now)
@@ -160,7 +137,7 @@ _STEPS: Final = (
     aggregator.check_aggregator,
     check_shards,  # again, because no shard holds state once the aggregator is replaced
     check_default_shards,
-    assign_shards,
+    shards.assign_shards,
     # Update membership and progress before handling failures.
     membership.drop_surplus,
     membership.promote_candidates,
@@ -179,8 +156,8 @@ _STEPS: Final = (
     drain_nodes,  # first, so that a worker that must move anyway uses no remediation budget
     handle_stragglers,
     drain_nodes,  # again, for a straggler whose surge replica was just cancelled
-    make_room_for_aggregator,
-    make_room_for_shards,
+    shard_room.make_room_for_aggregator,
+    shard_room.make_room_for_shards,
     wait_for_quota,
     termination_notices.evacuate_aggregator,
     follow_workers,  # after all moves that the job needs, including the aggregator's
@@ -189,17 +166,17 @@ _STEPS: Final = (
     warn_of_idle_gpus,
     # Derive the actions. The aggregator is updated first, because it rejects unknown workers.
     _report_scaling,
-    update_desired,
+    aggregator_desired_state.update_desired,
     aggregator.stop_old_aggregators,
     membership.stop_unwanted,
-    stop_unwanted_shards,
+    shards.stop_unwanted_shards,
     membership.prune_exited_pods,
-    send_desired,
+    aggregator_desired_state.send_desired,
     aggregator.check_checkpoints_exist,
     aggregator.start_aggregator,
-    start_shards,
+    shards.start_shards,
     membership.start_missing,
-    start_assigned_replicas,
+    job_key.start_assigned_replicas,
     _report_phase,
 )
 _MEMBERSHIP_STEPS: Final = frozenset(
@@ -212,11 +189,11 @@ _MEMBERSHIP_STEPS: Final = frozenset(
         drain_nodes,
         handle_stragglers,
         follow_workers,
-        make_room_for_aggregator,
-        make_room_for_shards,
+        shard_room.make_room_for_aggregator,
+        shard_room.make_room_for_shards,
         check_default_shards,
         _report_scaling,
-        start_shards,
+        shards.start_shards,
         membership.start_missing,
     )
 )
@@ -237,12 +214,12 @@ _DDP_STEPS: Final = (
     warn_of_idle_gpus,
     warn_of_shared_nodes,
     _report_scaling,
-    update_desired,
-    pass_on_progress,
+    aggregator_desired_state.update_desired,
+    aggregator_desired_state.pass_on_progress,
     ddp_hangs.report_hang,
     aggregator.stop_old_aggregators,
     membership.prune_exited_pods,
-    send_desired,
+    aggregator_desired_state.send_desired,
     aggregator.check_checkpoints_exist,
     aggregator.start_aggregator,
     ddp_workers.start_workers,
@@ -251,7 +228,7 @@ _DDP_STEPS: Final = (
 _START_STEPS: Final = frozenset(
     (
         aggregator.start_aggregator,
-        start_shards,
+        shards.start_shards,
         membership.start_missing,
         ddp_workers.start_workers,
     )
@@ -262,14 +239,14 @@ _AGGREGATOR: Final = JobKind(
     reconcile=_reconcile_with_aggregator,
     keeps_checkpoints=aggregator.has_durable_storage,
     cannot_train=pending_pods.lacks_replicas,
-    readiness=readiness_with_aggregator,
+    readiness=conditions.readiness_with_aggregator,
     suspension=AGGREGATOR_SAVES,
 )
 _DDP: Final = JobKind(
     reconcile=_reconcile_ddp,
     keeps_checkpoints=lambda draft: bool(draft.spec.program.resumes),
     cannot_train=ddp_workers.lacks_workers,
-    readiness=readiness_with_ddp,
+    readiness=conditions.readiness_with_ddp,
     suspension=ddp_shutdown.SUSPENSION,
     needs_aggregator=False,
     aggregator_origin="the workers' next iteration, and until then they skip no backward pass",

@@ -9,13 +9,7 @@ it has written a checkpoint, and `check_aggregator` then allocates the next epoc
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.job.job_key import membership_is_frozen
-from backupsync.planner.lifecycle.moves.new_pods import (
-    MoveRequest,
-    back_off,
-    describe_blocked_pod,
-    follow,
-    report_cancellation,
-)
+from backupsync.planner.lifecycle.moves import new_pods
 from backupsync.planner.lifecycle.roles.aggregator import durable
 from backupsync.planner.lifecycle.roles.recovery.failures import node_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
@@ -43,7 +37,7 @@ def move_aggregator(draft: PlanBuilder, cause: str) -> None:
     replica = draft.replicas.get(draft.aggregator_id)
     request = None
     if cause and replica is not None and not why_aggregator_stays(draft):
-        request = MoveRequest((replica,), cause, Cause.NOTICE if replica.notice else Cause.SLOW)
+        request = new_pods.MoveRequest((replica,), cause, Cause.NOTICE if replica.notice else Cause.SLOW)
     _follow_replacement(draft)
     relocation = draft.status.relocation
     if relocation is not None and relocation.has_stopped:
@@ -52,7 +46,7 @@ def move_aggregator(draft: PlanBuilder, cause: str) -> None:
         _reserve_room(draft, relocation, request)
         return
     if relocation is not None and relocation.stage == "Reserving":
-        report_cancellation(draft, "aggregator", "it is no longer needed", needed=False)
+        new_pods.report_cancellation(draft, "aggregator", "it is no longer needed", needed=False)
     draft.update(relocation=None)
 
 
@@ -84,12 +78,14 @@ def _can_hand_over(draft: PlanBuilder) -> bool:
     return all(replica.id in intended and not replica.stopping for replica in with_state)
 
 
-def _reserve_room(draft: PlanBuilder, relocation: Relocation | None, request: MoveRequest) -> None:
+def _reserve_room(draft: PlanBuilder, relocation: Relocation | None, request: new_pods.MoveRequest) -> None:
     can_stop = _can_hand_over(draft)
     if relocation is None or relocation.stage == "Backoff":
-        if relocation is not None and back_off(draft, request.policy, relocation.tries, relocation.since):
+        if relocation is not None and new_pods.back_off(
+            draft, request.policy, relocation.tries, relocation.since
+        ):
             return
-        if not can_stop or describe_blocked_pod(draft):
+        if not can_stop or new_pods.describe_blocked_pod(draft):
             return
         draft.update(last_placeholder=draft.status.last_placeholder + 1)
         relocation = Relocation(
@@ -104,7 +100,7 @@ def _reserve_room(draft: PlanBuilder, relocation: Relocation | None, request: Mo
 
 def _cancel_relocation(draft: PlanBuilder, relocation: Relocation, why: str) -> None:
     """Keep the aggregator, and give up its placeholder pod. The move is tried again after a backoff."""
-    report_cancellation(draft, "aggregator", why, needed=True)
+    new_pods.report_cancellation(draft, "aggregator", why, needed=True)
     _enter_stage(draft, structs.replace(relocation, placeholder=0), "Backoff")
 
 
@@ -138,20 +134,20 @@ def _follow_replacement(draft: PlanBuilder) -> None:
 
 
 def _await_placeholder(
-    draft: PlanBuilder, relocation: Relocation, request: MoveRequest, *, can_stop: bool
+    draft: PlanBuilder, relocation: Relocation, request: new_pods.MoveRequest, *, can_stop: bool
 ) -> None:
     nodes = tuple(replica.node for replica in request.replicas)
     relocation = structs.replace(relocation, cause=request.cause, nodes=nodes)
     draft.update(relocation=relocation)
     pod = _observe_placeholder(draft, relocation)
-    blocked = describe_blocked_pod(draft)
+    blocked = new_pods.describe_blocked_pod(draft)
     move = Move(request.policy, [pod], relocation.since, yields_to=blocked, can_take_over=can_stop)
-    decision = follow(draft, move)
+    decision = new_pods.follow(draft, move)
     if isinstance(decision, TakeOver):
         _enter_stage(draft, relocation, "Stopping")
     elif isinstance(decision, Withdraw):
         _cancel_relocation(draft, relocation, decision.why)
-        back_off(draft, request.policy, relocation.tries, draft.now)
+        new_pods.back_off(draft, request.policy, relocation.tries, draft.now)
     else:
         has_room = pod.stage is Stage.READY
         awaited = "training can be interrupted safely" if has_room else "a placeholder pod has found room"

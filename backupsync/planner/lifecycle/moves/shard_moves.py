@@ -12,24 +12,11 @@ from typing import Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
-from backupsync.planner.lifecycle.moves.new_pods import (
-    back_off,
-    blocked_replica,
-    describe_blocked_pod,
-    exceeds_quota,
-    follow,
-    notice_text,
-    observe_pod,
-)
+from backupsync.planner.lifecycle.moves import new_pods
 from backupsync.planner.lifecycle.moves.straggler_remediation import PAUSE_ANNOTATION, is_enforcing, is_paused
 from backupsync.planner.lifecycle.roles.recovery.failures import node_of
+from backupsync.planner.lifecycle.roles.sharding import shard_nodes
 from backupsync.planner.lifecycle.roles.sharding.shard_failures import cancel_move
-from backupsync.planner.lifecycle.roles.sharding.shard_nodes import (
-    best_nodes,
-    keeps_mirrors_apart,
-    other_shards_per_node,
-    workers_per_node,
-)
 from backupsync.planner.lifecycle.roles.sharding.shards import allocate_shard, candidate_for
 from backupsync.planner.lifecycle.state.descriptions import describe_lost_node, name_of, on_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
@@ -78,23 +65,23 @@ def move_shards(draft: PlanBuilder) -> None:
         else:
             move = Move(
                 Cause.NOTICE if reason is None else reason.cause,
-                [observe_pod(draft, candidate.id, "it")],
+                [new_pods.observe_pod(draft, candidate.id, "it")],
                 shard.moved_at or 0.0,
                 obstacle="it is no longer needed" if reason is None else "",
                 yields_to=blocked,
             )
-            if isinstance(decision := follow(draft, move), Withdraw):
+            if isinstance(decision := new_pods.follow(draft, move), Withdraw):
                 _withdraw(draft, shard, candidate, decision)
 
 
 def _describe_rival(draft: PlanBuilder, reason: _Reason | None) -> str:
     """Say which pod needs room more urgently than a moving shard's new pod; empty if none does."""
-    blocked = blocked_replica(draft)
+    blocked = new_pods.blocked_replica(draft)
     is_unscheduled_worker = blocked is not None and blocked.role == "worker" and blocked in draft.replicas
     # That worker would gain nothing: the shard holds no GPU, and needs its new room anyway.
     if is_unscheduled_worker and reason is not None and reason.cause is Cause.NOTICE:
         return ""
-    return describe_blocked_pod(draft)
+    return new_pods.describe_blocked_pod(draft)
 
 
 def _reset_outdated_backoff(draft: PlanBuilder, shard: ShardIntent, reason: _Reason | None) -> ShardIntent:
@@ -129,7 +116,7 @@ def _reason_to_move(draft: PlanBuilder, shard: ShardIntent) -> _Reason | None:
     if replica.node_lost:
         return _Reason(Cause.NOTICE, describe_lost_node(replica))
     if replica.notice:
-        return _Reason(Cause.NOTICE, notice_text(replica))
+        return _Reason(Cause.NOTICE, new_pods.notice_text(replica))
     return _Reason(Cause.SLOW, "it is slow") if is_enforcing(draft) and shard.told else None
 
 
@@ -138,9 +125,9 @@ def _check_move_limits(draft: PlanBuilder, shard: ShardIntent, reason: _Reason, 
     can_wait = POLICIES[reason.cause].yields
     if can_wait and is_blocked:
         return False
-    if shard.moved_at is not None and back_off(draft, reason.cause, shard.moves, shard.moved_at):
+    if shard.moved_at is not None and new_pods.back_off(draft, reason.cause, shard.moves, shard.moved_at):
         return False
-    if can_wait and exceeds_quota(draft):
+    if can_wait and new_pods.exceeds_quota(draft):
         return False
     return reason.cause is not Cause.SLOW or _check_budget(draft, shard)
 
@@ -243,7 +230,7 @@ def follow_workers(draft: PlanBuilder) -> None:
     if not _is_settled(draft):
         return
     _forget_vacated_nodes(draft)
-    workers = workers_per_node(draft)
+    workers = shard_nodes.workers_per_node(draft)
     nodes = {shard: draft.replicas[shard.id].node for shard in draft.current_shards}
     shards = Counter(nodes.values())
     fewest = min((shards[node] for node in workers), default=0)
@@ -262,16 +249,18 @@ def _cancel_if_stuck(draft: PlanBuilder, shard: ShardIntent, *, leaving: bool) -
         return
     if candidate.joined or draft.is_running(candidate.id):  # it may hold state already
         return
-    pod = observe_pod(draft, candidate.id, "its new pod")
+    pod = new_pods.observe_pod(draft, candidate.id, "its new pod")
     obstacle = ""
     if pod.stage.has_no_node and leaving:
         obstacle = "it has to leave its own node and cannot wait for that one"
-    elif pod.stage.has_no_node and candidate.target not in workers_per_node(draft):
+    elif pod.stage.has_no_node and candidate.target not in shard_nodes.workers_per_node(draft):
         obstacle = "the worker has left that node"
     elif draft.aggregator is None:  # only the aggregator knows whether it has taken over
         return
-    blocked = "" if leaving else describe_blocked_pod(draft)
-    decision = follow(draft, Move(Cause.FOLLOWS_WORKER, [pod], shard.moved_at or 0.0, obstacle, blocked))
+    blocked = "" if leaving else new_pods.describe_blocked_pod(draft)
+    decision = new_pods.follow(
+        draft, Move(Cause.FOLLOWS_WORKER, [pod], shard.moved_at or 0.0, obstacle, blocked)
+    )
     if isinstance(decision, Withdraw):
         draft.remove_shard(candidate)
         draft.set_shard(structs.replace(shard, moved_at=None))  # a necessary move needs no backoff
@@ -284,7 +273,7 @@ def _is_settled(draft: PlanBuilder) -> bool:
     status = draft.status
     if agg is None or agg.phase != "Training" or not draft.fails_over or draft.kind.cannot_train(draft):
         return False
-    if is_paused(draft) or exceeds_quota(draft) or draft.observed.rejections or status.relocation:
+    if is_paused(draft) or new_pods.exceeds_quota(draft) or draft.observed.rejections or status.relocation:
         return False
     wanted = set(draft.intended(candidates=False))
     pods = (pod for pod in draft.observed.replicas if pod.phase != "Exited")
@@ -305,7 +294,7 @@ def _forget_unreachable_nodes(draft: PlanBuilder) -> None:
 
 def _forget_vacated_nodes(draft: PlanBuilder) -> None:
     """Forget tried or left nodes that have no worker, so that a shard may follow a worker that returns."""
-    workers = workers_per_node(draft)
+    workers = shard_nodes.workers_per_node(draft)
     for shard in draft.current_shards:
         tried = tuple(node for node in shard.tried if node in workers)
         leaves = shard.leaves if shard.leaves in workers else ""
@@ -315,15 +304,15 @@ def _forget_vacated_nodes(draft: PlanBuilder) -> None:
 
 def _better_node(draft: PlanBuilder, shard: ShardIntent) -> str:
     current = draft.replicas[shard.id].node
-    workers = workers_per_node(draft)
-    shards = other_shards_per_node(draft, shard)
+    workers = shard_nodes.workers_per_node(draft)
+    shards = shard_nodes.other_shards_per_node(draft, shard)
     # No shard follows a worker that may be unable to start.
     live_nodes = [pod.node for pod in draft.running_replicas("worker") if draft.state_of(pod.id) == "Live"]
     # A job that trains with fewer than N may do so for hours, so its shards use the nodes that it has.
     expects_workers = len(live_nodes) < draft.spec.aggregation.total and not draft.is_redistributing
     tried = {node for other in draft.status.shards for node in other.tried}
-    for node in best_nodes(draft, shard):
-        if node in tried or node not in live_nodes or not keeps_mirrors_apart(draft, shard, node):
+    for node in shard_nodes.best_nodes(draft, shard):
+        if node in tried or node not in live_nodes or not shard_nodes.keeps_mirrors_apart(draft, shard, node):
             continue
         if expects_workers and shards[node] >= workers[node]:
             continue  # it would have to move again once the missing worker has a node
@@ -346,7 +335,9 @@ def _start_following(draft: PlanBuilder, shard: ShardIntent, node: str) -> None:
     # If the move succeeds, this record of the attempt goes with the old shard.
     draft.set_shard(structs.replace(shard, tried=(*shard.tried, node), moved_at=draft.now))
     current = draft.replicas[shard.id].node
-    cause = "has more shards" if current in workers_per_node(draft) else "has no worker of this job"
+    cause = (
+        "has more shards" if current in shard_nodes.workers_per_node(draft) else "has no worker of this job"
+    )
     message = (
         f"{name_of(shard.id)} hands over to a replacement (attempt {candidate.attempt}) beside a worker on "
         f"node {node}, because its node {current} {cause}"

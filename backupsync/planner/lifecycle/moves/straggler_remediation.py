@@ -16,10 +16,7 @@ from backupsync.planner.lifecycle.moves.replacement_room import (
 from backupsync.planner.lifecycle.moves.straggler_rule import measured_start, why_default_only_observes
 from backupsync.planner.lifecycle.roles.aggregator import briefly_silent
 from backupsync.planner.lifecycle.roles.membership import with_candidate, with_restart
-from backupsync.planner.lifecycle.roles.recovery.start_failures import (
-    new_workers_may_fail,
-    why_no_replacement,
-)
+from backupsync.planner.lifecycle.roles.recovery import start_failures
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.observed import ReplicaId
@@ -56,7 +53,7 @@ def handle_stragglers(draft: PlanBuilder) -> None:
     """Detect slow workers, report them in events and conditions, and plan their restart or replacement."""
     if is_enforcing(draft):
         free_quota_for_replacements(draft)
-    no_restart = why_no_replacement(draft) or why_default_only_observes(draft)
+    no_restart = start_failures.why_no_replacement(draft) or why_default_only_observes(draft)
     if (remedy := assess_stragglers(draft, no_restart=no_restart)) is not None:
         _apply(draft, remedy)
     _requeue_for_timeout(draft)
@@ -186,7 +183,7 @@ def _job_view(draft: PlanBuilder, samples: Samples) -> JobView:
         suspect_nodes=draft.observed.suspect_nodes,
         single_node=draft.observed.single_node,
         is_queued=draft.observed.has_queue_quota,
-        starts_fail=new_workers_may_fail(draft),
+        starts_fail=start_failures.new_workers_may_fail(draft),
         rule=draft.status.straggler_rule.rule,
         start_seconds=measured_start(draft),
         pull_seconds=draft.status.start_timer.pull_seconds if draft.spec.program.resumes else 0.0,

@@ -7,18 +7,9 @@ reported once.
 
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
+from backupsync.planner.lifecycle.moves import new_pods
 from backupsync.planner.lifecycle.moves.aggregator_move import move_aggregator, why_aggregator_stays
 from backupsync.planner.lifecycle.moves.ddp.leaving_nodes import move_workers, why_workers_stay
-from backupsync.planner.lifecycle.moves.new_pods import (
-    MoveRequest,
-    back_off,
-    describe_blocked_pod,
-    exceeds_quota,
-    follow,
-    notice_text,
-    observe_pod,
-    on_terminating_node,
-)
 from backupsync.planner.lifecycle.moves.slow_aggregator import handle_slow_aggregator
 from backupsync.planner.lifecycle.roles.aggregator import durable
 from backupsync.planner.lifecycle.roles.ddp.workers import saves_on_sigterm
@@ -34,20 +25,20 @@ from backupsync.runtime.formatting import format_ranks, name_workers
 def evacuate_aggregator(draft: PlanBuilder) -> None:
     """Move the aggregator off a node that is slow or about to be removed, or report why it stays."""
     slowness = handle_slow_aggregator(draft)
-    replica = on_terminating_node(draft, draft.aggregator_id)
+    replica = new_pods.on_terminating_node(draft, draft.aggregator_id)
     if replica is not None and draft.status.noticed_epoch != replica.id.attempt:
         if why := why_aggregator_stays(draft):
             _report_staying(draft, replica, why)
         else:
             message = f"{name_of(replica.id)} moves once a placeholder pod runs on another node"
-            draft.emit_event("Normal", reasons.NODE_LEAVING, f"{notice_text(replica)}, so {message}")
+            draft.emit_event("Normal", reasons.NODE_LEAVING, f"{new_pods.notice_text(replica)}, so {message}")
     draft.update(noticed_epoch=0 if replica is None else replica.id.attempt)
-    move_aggregator(draft, slowness if replica is None else notice_text(replica))
+    move_aggregator(draft, slowness if replica is None else new_pods.notice_text(replica))
 
 
 def _report_staying(draft: PlanBuilder, aggregator: Replica, why: str) -> None:
     name = name_of(aggregator.id)
-    message = f"{notice_text(aggregator)}, and {name} runs there until it is evicted, because {why}"
+    message = f"{new_pods.notice_text(aggregator)}, and {name} runs there until it is evicted, because {why}"
     if not draft.kind.needs_aggregator:
         draft.emit_event("Normal", reasons.NODE_LEAVING, f"{message}; replacing it costs no step")
     elif durable(draft):
@@ -70,19 +61,19 @@ def evacuate_ddp_workers(draft: PlanBuilder) -> None:
     draft.update(noticed_nodes=tuple(nodes))
 
 
-def _workers_to_move(draft: PlanBuilder) -> MoveRequest | None:
-    noticed = (on_terminating_node(draft, member.id) for member in draft.status.members)
+def _workers_to_move(draft: PlanBuilder) -> new_pods.MoveRequest | None:
+    noticed = (new_pods.on_terminating_node(draft, member.id) for member in draft.status.members)
     replicas = tuple(replica for replica in noticed if replica is not None)
     if not replicas:
         return None
-    return MoveRequest(replicas, " and ".join(dict.fromkeys(map(notice_text, replicas))))
+    return new_pods.MoveRequest(replicas, " and ".join(dict.fromkeys(map(new_pods.notice_text, replicas))))
 
 
-def _report_worker_notices(draft: PlanBuilder, request: MoveRequest) -> None:
+def _report_worker_notices(draft: PlanBuilder, request: new_pods.MoveRequest) -> None:
     unreported: dict[str, list[int]] = {}
     for replica in request.replicas:
         if replica.node not in draft.status.noticed_nodes:
-            unreported.setdefault(notice_text(replica), []).append(replica.id.rank)
+            unreported.setdefault(new_pods.notice_text(replica), []).append(replica.id.rank)
     why = why_workers_stay(draft, request)
     for notice, ranks in unreported.items():
         who = name_workers(ranks)
@@ -105,7 +96,7 @@ def drain_nodes(draft: PlanBuilder) -> None:
     """Start and follow the replacements of workers whose nodes are about to be removed."""
     if not draft.status.moves and not any(replica.notice for replica in draft.observed.replicas):
         return
-    blocked = describe_blocked_pod(draft)
+    blocked = new_pods.describe_blocked_pod(draft)
     advanced = [_advance_migration(draft, move, blocked) for move in draft.status.moves]
     draft.update(moves=tuple(move for move in advanced if move is not None))
     if not blocked:
@@ -117,11 +108,11 @@ def _advance_migration(draft: PlanBuilder, move: Migration, blocked: str) -> Mig
     of_rank = {m.attempt: m for m in draft.status.members if m.rank == move.rank}
     if move.attempt not in of_rank:
         return None
-    leaving = on_terminating_node(draft, of_rank[move.attempt].id) is not None
+    leaving = new_pods.on_terminating_node(draft, of_rank[move.attempt].id) is not None
     if (candidate := of_rank.get(move.successor)) is not None:
         if move.running_since is None and (candidate.joined or draft.is_running(candidate.id)):
             move = structs.replace(move, running_since=draft.now)
-        decision = follow(draft, _move_of(draft, move, candidate, blocked, leaving=leaving))
+        decision = new_pods.follow(draft, _move_of(draft, move, candidate, blocked, leaving=leaving))
         if not isinstance(decision, Withdraw):
             return move
         draft.replace_member(candidate)
@@ -138,7 +129,7 @@ def _advance_migration(draft: PlanBuilder, move: Migration, blocked: str) -> Mig
 def _move_of(
     draft: PlanBuilder, move: Migration, candidate: MemberIntent, blocked: str, *, leaving: bool
 ) -> Move:
-    pod = observe_pod(draft, candidate.id, "it")
+    pod = new_pods.observe_pod(draft, candidate.id, "it")
     if candidate.joined or pod.stage is Stage.LOADING:
         pod = NewPod("it", Stage.LOADING, "has delivered no gradient", move.running_since)
     runs = pod.stage is Stage.LOADING
@@ -159,11 +150,13 @@ def _start_migrations(draft: PlanBuilder) -> None:
     started: dict[str, list[int]] = {}
     for member in draft.status.members:
         rank = member.rank
-        replica = on_terminating_node(draft, member.id)
+        replica = new_pods.on_terminating_node(draft, member.id)
         if replica is None or rank in surging:
             continue
         earlier = moves.get(rank)
-        if (earlier and back_off(draft, Cause.NOTICE, earlier.tries, earlier.at)) or exceeds_quota(draft):
+        if (
+            earlier and new_pods.back_off(draft, Cause.NOTICE, earlier.tries, earlier.at)
+        ) or new_pods.exceeds_quota(draft):
             continue
         draft.status = with_candidate(draft.status, rank, nodes_to_avoid(draft, member))
         successor = draft.history(rank).attempts
@@ -171,7 +164,7 @@ def _start_migrations(draft: PlanBuilder) -> None:
         moves[rank] = Migration(
             rank=rank, attempt=member.attempt, successor=successor, at=draft.now, tries=tries
         )
-        started.setdefault(notice_text(replica), []).append(rank)
+        started.setdefault(new_pods.notice_text(replica), []).append(rank)
     draft.update(moves=tuple(moves[rank] for rank in sorted(moves)))
     for notice, ranks in started.items():
         if len(ranks) > 1:

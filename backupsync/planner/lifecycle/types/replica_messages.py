@@ -11,15 +11,7 @@ from hashlib import sha256
 from typing import Final, NamedTuple
 
 from backupsync.errors import SAME_VERSION
-from backupsync.runtime.exit_codes import (
-    COUPLES_TENSORS,
-    GPU_ACCESS_DENIED,
-    NO_CHECKPOINT,
-    NO_DEBUGGER,
-    OTHER_MODEL,
-    OTHER_PROGRAM,
-    UNUSABLE_GPU,
-)
+from backupsync.runtime import exit_codes
 from backupsync.runtime.termination_message import LOST_PEER, SAVE_FAILED, STOPPED_WITH_OTHERS
 
 _CACHED_MESSAGES: Final = 1024
@@ -76,15 +68,15 @@ _PATTERNS: Final = {
     Fact.MEMORY_PRESSURE: r"low on resource: memory",
     Fact.OVER_REQUEST: r"has larger consumption of|exceeds its request",  # it varies with the kubelet
     Fact.ALLOCATION_FAILED: r"MemoryError|out of memory|can't allocate memory",
-    Fact.GPU_UNUSABLE: re.escape(UNUSABLE_GPU),
-    Fact.GPU_ACCESS_DENIED: re.escape(GPU_ACCESS_DENIED),
-    Fact.BREAKPOINT: re.escape(NO_DEBUGGER),
+    Fact.GPU_UNUSABLE: re.escape(exit_codes.UNUSABLE_GPU),
+    Fact.GPU_ACCESS_DENIED: re.escape(exit_codes.GPU_ACCESS_DENIED),
+    Fact.BREAKPOINT: re.escape(exit_codes.NO_DEBUGGER),
     Fact.OTHER_VERSION: re.escape(SAME_VERSION),
-    Fact.OTHER_PROGRAM: re.escape(OTHER_PROGRAM),
-    Fact.OTHER_MODEL: re.escape(OTHER_MODEL),
+    Fact.OTHER_PROGRAM: re.escape(exit_codes.OTHER_PROGRAM),
+    Fact.OTHER_MODEL: re.escape(exit_codes.OTHER_MODEL),
     Fact.RESOURCE_UNAVAILABLE: r"\b(OS|IO|URL|\w*(Connection|HTTP|Timeout)\w*)Error\b",
-    Fact.NO_CHECKPOINT: re.escape(NO_CHECKPOINT),
-    Fact.COUPLES_TENSORS: re.escape(COUPLES_TENSORS),
+    Fact.NO_CHECKPOINT: re.escape(exit_codes.NO_CHECKPOINT),
+    Fact.COUPLES_TENSORS: re.escape(exit_codes.COUPLES_TENSORS),
     Fact.STOPPED_WITH_OTHERS: re.escape(STOPPED_WITH_OTHERS),
 }
 _CONTAINER_OVER_REQUEST: Final = re.compile(r"Container (\S+) was using")

@@ -13,20 +13,7 @@ from backupsync.planner.lifecycle.kinds.ddp.restart_refunds import (
 )
 from backupsync.planner.lifecycle.kinds.ddp.shutdown import check_copy, expect_no_save, may_lack_files
 from backupsync.planner.lifecycle.moves.ddp.leaving_nodes import move_during_restart
-from backupsync.planner.lifecycle.roles.ddp import hangs
-from backupsync.planner.lifecycle.roles.ddp.supervisors import (
-    attempt_id,
-    current_attempts,
-    relaying_aggregator,
-)
-from backupsync.planner.lifecycle.roles.ddp.workers import (
-    describe_restart_limit,
-    has_trained,
-    restart_workers,
-    restarts_left,
-    update_group,
-    why_no_restart,
-)
+from backupsync.planner.lifecycle.roles.ddp import hangs, supervisors, workers
 from backupsync.planner.lifecycle.roles.gpus import has_unusable_gpu, may_lack_gpu_group, record_unusable_gpu
 from backupsync.planner.lifecycle.roles.recovery import failures
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import record_crash
@@ -87,13 +74,13 @@ def check_success(draft: PlanBuilder) -> JobOutcome | None:
     """Record which DDP workers have succeeded, and return the job's success once all have, or else None."""
     members = draft.status.members
     has_started = not draft.status.group.awaits_start  # until then, an exit belongs to an earlier attempt
-    replicas = current_attempts(draft).values() if has_started else ()
+    replicas = supervisors.current_attempts(draft).values() if has_started else ()
     group = draft.status.group
     confirmed = set(group.succeeded) - set(group.unconfirmed)
     confirmed.update(replica.id.rank for replica in replicas if _has_succeeded(replica))
     succeeded = confirmed.union(group.succeeded, _track_finished_workers(draft))
     unconfirmed = succeeded - confirmed if draft.observed.gathers_files else set()
-    update_group(draft, succeeded=tuple(sorted(succeeded)), unconfirmed=tuple(sorted(unconfirmed)))
+    workers.update_group(draft, succeeded=tuple(sorted(succeeded)), unconfirmed=tuple(sorted(unconfirmed)))
     if members and len(succeeded) == len(members) and not may_lack_files(draft):
         return JobOutcome("Succeeded", reasons.COMPLETED, "the script finished on all workers")
     return None
@@ -110,9 +97,9 @@ def _track_finished_workers(draft: PlanBuilder) -> Iterator[int]:
     running = {member.rank: member for _, member in hangs.running_workers(draft)}
     finished = set(draft.status.group.finished)
     finished.update(rank for rank, member in running.items() if member.finished)
-    attempts = current_attempts(draft)
+    attempts = supervisors.current_attempts(draft)
     finished.update(rank for rank, replica in attempts.items() if replica.exit_code == Exit.NOT_COPIED)
-    update_group(draft, finished=tuple(sorted(finished)))
+    workers.update_group(draft, finished=tuple(sorted(finished)))
     for member in draft.status.members:
         if member.rank not in finished:
             continue
@@ -151,7 +138,7 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
         failures.count(draft, first.worker, first.kind)
         # Keep only the totals; the group has the backoff.
         draft.update_history(first.worker.rank, crashes=0, crash_node="", losses=0)
-        replica = current_attempts(draft).get(first.worker.rank)
+        replica = supervisors.current_attempts(draft).get(first.worker.rank)
     if replica is not None and has_unusable_gpu(replica):
         record_unusable_gpu(draft, replica)
     are_blocked = first.kind == "crash" or first.hung or (replica is not None and replica.node_lost)
@@ -170,7 +157,7 @@ def check_failures(draft: PlanBuilder) -> JobOutcome | None:
     if outcome is None:
         failing, must_leave = _failing_workers(draft, crashed, failing_node)
         _restart(draft, first)
-        update_group(draft, follows_hang=are_blocked)
+        workers.update_group(draft, follows_hang=are_blocked)
         move_during_restart(draft, failing, must_leave=must_leave)
     return outcome
 
@@ -192,13 +179,13 @@ def _failing_workers(
     workers are chosen together, as each move costs a restart.
     """
     group = draft.status.group
-    had_trained = has_trained(draft)
-    left_afterwards = restarts_left(draft) - 1
+    had_trained = workers.has_trained(draft)
+    left_afterwards = workers.restarts_left(draft) - 1
     if not had_trained and left_afterwards > FAILED_START_RESERVE:
         return {}, False
     if not had_trained and len(crashed) > 1:  # this may be an outage, for which no pod should be given up
         return dict.fromkeys(crashed, "several workers keep failing before their first step"), False
-    nodes = {rank: worker.node for rank, worker in current_attempts(draft).items()}
+    nodes = {rank: worker.node for rank, worker in supervisors.current_attempts(draft).items()}
     cause = f"the last two crashes were in different pods on node {failing_node}"
     failing = {rank: cause for rank, node in nodes.items() if failing_node and node == failing_node}
     if (rank := group.failed_first) in crashed:
@@ -212,7 +199,7 @@ def _failing_workers(
 
 def _restart(draft: PlanBuilder, failure: _Failure) -> None:
     group = draft.status.group
-    attempts = current_attempts(draft)
+    attempts = supervisors.current_attempts(draft)
     silent = {worker.rank for worker in hangs.silent_workers(draft)} if failure.hung else set()
     silent.update(failure.silent)
     culprit = failure.worker.rank if failure.worker is not None and failure.kind == "crash" else None
@@ -220,7 +207,7 @@ def _restart(draft: PlanBuilder, failure: _Failure) -> None:
     stopped_at = group.exited_at or draft.now
     if standstill is not None:
         stopped_at = min(stopped_at, draft.now - standstill.seconds)
-    restart_workers(
+    workers.restart_workers(
         draft,
         failure.message,
         counts=failure.counts,
@@ -230,25 +217,25 @@ def _restart(draft: PlanBuilder, failure: _Failure) -> None:
         avoid=tuple(filter(None, (attempts[rank].node for rank in sorted(silent)))),
         stopped_at=stopped_at,
     )
-    update_group(draft, abandoned=tuple(sorted(silent)))
+    workers.update_group(draft, abandoned=tuple(sorted(silent)))
     if culprit is not None and waits_in_old_pod(draft, draft.status.members[culprit]):
-        update_group(draft, failed_first=culprit)
+        workers.update_group(draft, failed_first=culprit)
 
 
 def _stalled_restart(draft: PlanBuilder) -> _Failure | None:
     """Return a failure if no rank has failed after a restart in place, but they never begin to train."""
     group = draft.status.group
-    if group.started_at is None or has_trained(draft) or group.finished or group.succeeded:
+    if group.started_at is None or workers.has_trained(draft) or group.finished or group.succeeded:
         return None
     if unanswering := track_unanswering_workers(draft):
-        worker = attempt_id(unanswering[0])
+        worker = supervisors.attempt_id(unanswering[0])
         message = f"{_describe_worker(draft, worker)} does not answer"
         return _Failure(worker, message, hung=True, counts=False, silent=tuple(m.rank for m in unanswering))
-    if not draft.status.begun or relaying_aggregator(draft) is None:
+    if not draft.status.begun or supervisors.relaying_aggregator(draft) is None:
         return None
     limit = draft.spec.run_policy.pending_deadline_seconds
     # The script may only be evaluating for a long time, so this must not fail the job.
-    if why_no_restart(draft, counts=False) or draft.wait_until(group.started_at + limit):
+    if workers.why_no_restart(draft, counts=False) or draft.wait_until(group.started_at + limit):
         return None
     message = (
         f"the ranks have completed no iteration within spec.runPolicy.pendingDeadlineSeconds ({limit:g}) of "
@@ -283,7 +270,7 @@ def _overdue_hang(draft: PlanBuilder) -> _Failure | None:
 
 
 def _hang_failure(draft: PlanBuilder, hang: Hang, until: str) -> _Failure:
-    worker = next((attempt_id(m) for m in draft.status.members if m.rank in hang.workers), None)
+    worker = next((supervisors.attempt_id(m) for m in draft.status.members if m.rank in hang.workers), None)
     who = "" if worker is None else f" for {_describe_worker(draft, worker)}"
     message = f"training waited{who} until {until}: {hang.message}"
     if hang.cause == "Silent":
@@ -309,7 +296,7 @@ def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
         return first
     what = "timed out while it waited for" if rank_failure.timed_out else "lost its connection to"
     finished = {*draft.status.group.succeeded, *draft.status.group.finished}
-    alive = {rank for rank, worker in current_attempts(draft).items() if worker.phase != "Exited"}
+    alive = {rank for rank, worker in supervisors.current_attempts(draft).items() if worker.phase != "Exited"}
     running = alive - finished  # a worker whose script has finished may wait for the copy of its files
     parts = [f"rank {rank_failure.rank} {what} another rank"]
     if hang is not None:
@@ -324,9 +311,9 @@ def _root_cause(draft: PlanBuilder, first: _Failure) -> _Failure:
 
 def _wait_for_other_workers(draft: PlanBuilder, first: _Failure) -> bool:
     since = draft.status.group.exited_at or draft.now
-    update_group(draft, exited_at=since)
+    workers.update_group(draft, exited_at=since)
     until = since + (CAUSE_SECONDS if first.consequence == _LOST_CONNECTION else SETTLE_SECONDS)
-    running = [worker for worker in current_attempts(draft).values() if worker.phase != "Exited"]
+    running = [worker for worker in supervisors.current_attempts(draft).values() if worker.phase != "Exited"]
     # A node that is not ready either recovers, or is soon declared lost and is then the cause.
     waits = any(not r.node_ready or draft.wait_until(until) for r in running)
     if waits:
@@ -341,9 +328,9 @@ def _outcome(draft: PlanBuilder, failure: _Failure, replica: Replica | None) -> 
     in_script = failure.reason in (reasons.SCRIPT_FAILED, reasons.RANK_HUNG)
     if permanent or (in_script and not (resumes and begun)):
         return JobOutcome("Failed", failure.reason, failure.message)
-    limit_message = describe_restart_limit(draft, counts=failure.counts)
+    limit_message = workers.describe_restart_limit(draft, counts=failure.counts)
     loses_nothing = not begun and replica is not None and _never_ran(replica)
-    why = limit_message if loses_nothing else why_no_restart(draft, counts=failure.counts)
+    why = limit_message if loses_nothing else workers.why_no_restart(draft, counts=failure.counts)
     if not why:
         return None
     reason = reasons.BACKOFF_LIMIT_EXCEEDED if why == limit_message else failure.reason
@@ -358,11 +345,11 @@ def _never_ran(replica: Replica) -> bool:
 
 
 def _failures(draft: PlanBuilder) -> Iterator[_Failure]:
-    attempts = current_attempts(draft)
+    attempts = supervisors.current_attempts(draft)
     for member in draft.status.members:
         if not member.seen or member.rank in draft.status.group.succeeded or waits_in_old_pod(draft, member):
             continue
-        worker = attempt_id(member)
+        worker = supervisors.attempt_id(member)
         who = name_of(worker)
         replica = attempts.get(member.rank)
         if replica is None:

@@ -4,15 +4,9 @@ from typing import Final, NamedTuple
 
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
+from backupsync.planner.lifecycle.job import suspension
 from backupsync.planner.lifecycle.job.completion import POD_DRAIN_SECONDS, clean_up
 from backupsync.planner.lifecycle.job.conditions import forward_warnings
-from backupsync.planner.lifecycle.job.suspension import (
-    allow_other_program,
-    end_suspension,
-    finish_suspending,
-    request_suspension,
-    requested_suspension,
-)
 from backupsync.planner.lifecycle.roles.aggregator import can_restart
 from backupsync.planner.lifecycle.roles.aggregator_desired_state import report_outcome, send_desired
 from backupsync.planner.lifecycle.roles.ddp.supervisors import attempt_id, current_attempts, latest_attempts
@@ -132,10 +126,10 @@ def _wait_for_workers(draft: PlanBuilder, since: float) -> None:
     _stop_workers(draft, "the job is being suspended")
     if draft.running_replicas("worker"):
         return
-    request_suspension(draft)
+    suspension.request_suspension(draft)
     if not _wait_for_aggregator(draft, "Suspended"):
         keeps_progress, loss = _conclude_loss(draft, since)
-        finish_suspending(draft, loss, lossless=keeps_progress)
+        suspension.finish_suspending(draft, loss, lossless=keeps_progress)
 
 
 def _conclude_loss(draft: PlanBuilder, since: float) -> tuple[bool, str]:
@@ -184,12 +178,12 @@ def resume(draft: PlanBuilder) -> None:
     if draft.status.phase != "Suspended":
         return
     if draft.status.halt == "Stopped" or draft.status.group.suspended_by_user:
-        draft.status = allow_other_program(draft.status)
+        draft.status = suspension.allow_other_program(draft.status)
         update_group(draft, suspended_by_user=False)
     if draft.status.halt == "Stopped":
         update_group(draft, restarts=0, interruptions=0, crashes=())
         draft.remove_remark(reasons.SAVE_FAILED)
-    end_suspension(draft)
+    suspension.end_suspension(draft)
     report_outcome(draft, None)
 
 
@@ -276,7 +270,7 @@ def _should_have_saved(draft: PlanBuilder, worker: Replica) -> bool:
         return False
     if draft.status.group.awaits_start and worker.exit is ExitKind.OUT_OF_MEMORY:
         return True  # the supervisor has ended too, and cannot report that it had stopped the ranks
-    is_suspending = draft.status.halting_since is not None or bool(requested_suspension(draft))
+    is_suspending = draft.status.halting_since is not None or bool(suspension.requested_suspension(draft))
     return worker.stopping or bool(worker.disruption) or (is_current and is_suspending)
 
 

@@ -4,42 +4,30 @@ from collections.abc import Mapping
 
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
+from backupsync.planner.lifecycle.moves import new_pods
 from backupsync.planner.lifecycle.moves.ddp import replacement as replacement_pods
 from backupsync.planner.lifecycle.moves.ddp import stragglers
-from backupsync.planner.lifecycle.moves.new_pods import (
-    BEYOND_QUOTA,
-    MoveRequest,
-    back_off,
-    follow,
-    notice_text,
-    report_cancellation,
-)
+from backupsync.planner.lifecycle.roles.ddp import workers
 from backupsync.planner.lifecycle.roles.ddp.pods import assign_pods
-from backupsync.planner.lifecycle.roles.ddp.workers import (
-    restart_workers,
-    restarts_left,
-    update_group,
-    why_stop_loses,
-)
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.status import Replacement
 from backupsync.planner.moves import Cause, Move, NewPod, Stage, TakeOver, Wait, Withdraw
 
 
-def why_workers_stay(draft: PlanBuilder, request: MoveRequest) -> str:
+def why_workers_stay(draft: PlanBuilder, request: new_pods.MoveRequest) -> str:
     """Return why the DDP workers in `request` cannot move to other nodes, or an empty string if they can."""
-    if why := why_stop_loses(draft.spec, draft.status) or draft.observed.checkpoint_loss_cause:
+    if why := workers.why_stop_loses(draft.spec, draft.status) or draft.observed.checkpoint_loss_cause:
         return why
-    if draft.observed.has_queue_quota and len(request.replicas) > BEYOND_QUOTA:
+    if draft.observed.has_queue_quota and len(request.replicas) > new_pods.BEYOND_QUOTA:
         return (
             f"the move needs {len(request.replicas)} more pods, and a queued job may run only "
-            f"{BEYOND_QUOTA} beyond its quota"
+            f"{new_pods.BEYOND_QUOTA} beyond its quota"
         )
     return ""
 
 
-def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
+def move_workers(draft: PlanBuilder, request: new_pods.MoveRequest | None) -> None:
     """Begin or continue a safe move. Call this in every reconcile, with None if no worker has to leave."""
     if request is not None and why_workers_stay(draft, request):
         request = None
@@ -50,11 +38,11 @@ def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
         return
     if request is None:
         if current is not None and current.stage != "Backoff":
-            report_cancellation(draft, "worker", "it is no longer needed", needed=False)
-        update_group(draft, replacement=None)
+            new_pods.report_cancellation(draft, "worker", "it is no longer needed", needed=False)
+        workers.update_group(draft, replacement=None)
         return
     if current is None or current.stage == "Backoff":
-        is_due = current is None or not back_off(draft, Cause.NOTICE, current.tries, current.since)
+        is_due = current is None or not new_pods.back_off(draft, Cause.NOTICE, current.tries, current.since)
         if not is_due or not replacement_pods.can_stop_together(draft):
             return
         tries = 1 if current is None else current.tries + 1
@@ -70,13 +58,15 @@ def move_workers(draft: PlanBuilder, request: MoveRequest | None) -> None:
 
 
 def _await_room(draft: PlanBuilder, move: Replacement) -> None:
-    decision = follow(draft, replacement_pods.as_move(draft, move, Cause.NOTICE))
+    decision = new_pods.follow(draft, replacement_pods.as_move(draft, move, Cause.NOTICE))
     if isinstance(decision, TakeOver):
-        restart_workers(draft, move.cause, counts=False, leaving=move.ranks)
+        workers.restart_workers(draft, move.cause, counts=False, leaving=move.ranks)
     elif isinstance(decision, Withdraw):
-        report_cancellation(draft, "worker", decision.why, needed=True)
-        update_group(draft, replacement=structs.replace(move, pods=(), stage="Backoff", since=draft.now))
-        back_off(draft, Cause.NOTICE, move.tries, draft.now)
+        new_pods.report_cancellation(draft, "worker", decision.why, needed=True)
+        workers.update_group(
+            draft, replacement=structs.replace(move, pods=(), stage="Backoff", since=draft.now)
+        )
+        new_pods.back_off(draft, Cause.NOTICE, move.tries, draft.now)
     else:
         draft.note("the workers move once their new pods have nodes and training can stop safely")
 
@@ -88,13 +78,13 @@ def move_during_restart(draft: PlanBuilder, failing: Mapping[int, str], *, must_
     ones have a node.
     """
     has_other_nodes = draft.observed.uses_pods and not draft.observed.single_node
-    is_last_resort = must_leave and not restarts_left(draft)
+    is_last_resort = must_leave and not workers.restarts_left(draft)
     if not draft.status.group.awaits_start or not (has_other_nodes or is_last_resort):
         return
     pods = {pod.id.rank: pod for pod in draft.replicas_of(draft.status.members)}
     causes = {rank: cause for rank, cause in failing.items() if rank in pods}
-    causes |= {rank: notice_text(pod) for rank, pod in pods.items() if pod.notice}
-    if ranks := tuple(causes)[: BEYOND_QUOTA if draft.observed.has_queue_quota else None]:
+    causes |= {rank: new_pods.notice_text(pod) for rank, pod in pods.items() if pod.notice}
+    if ranks := tuple(causes)[: new_pods.BEYOND_QUOTA if draft.observed.has_queue_quota else None]:
         move = Replacement(
             purpose="Restart",
             cause=" and ".join(dict.fromkeys(causes[rank] for rank in ranks)),
@@ -114,7 +104,7 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
         return
     move = replacement_pods.store(draft, move)
     pods = dict(zip(move.ranks, replacement_pods.observe_pods(draft, move), strict=True))
-    decisions = [follow(draft, Move(Cause.RESTART, [pod], move.since)) for pod in pods.values()]
+    decisions = [new_pods.follow(draft, Move(Cause.RESTART, [pod], move.since)) for pod in pods.values()]
     if any(isinstance(decision, Wait) for decision in decisions):
         return
     refused = next((pod for pod in pods.values() if pod.stage is Stage.REFUSED), None)
@@ -141,14 +131,14 @@ def settle_move_during_restart(draft: PlanBuilder) -> None:
             draft.emit_event("Normal", reasons.MOVE_CANCELLED, message)
     assign_pods(draft, draft.history(0).attempts, leaving=leaving)
     if draft.status.group.failed_first in leaving:
-        update_group(draft, failed_first=None)
+        workers.update_group(draft, failed_first=None)
 
 
 def _would_fit_after_deletion(draft: PlanBuilder, pod: NewPod) -> bool:
     if pod.stage is Stage.REFUSED:
         return pod.quota is not None and pod.quota.fits_after_deletion
     # The new pod would only get the old one's node again, which is worth trying only in the last restart.
-    return pod.stage is Stage.UNSCHEDULED and not restarts_left(draft)
+    return pod.stage is Stage.UNSCHEDULED and not workers.restarts_left(draft)
 
 
 def _describe_obstacle(pod: NewPod) -> str:

@@ -8,25 +8,14 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
+from backupsync.planner.lifecycle.moves import replacement_room
 from backupsync.planner.lifecycle.moves.ddp import replacement as replacement_pods
 from backupsync.planner.lifecycle.moves.new_pods import follow
-from backupsync.planner.lifecycle.moves.replacement_room import (
-    OVER_QUOTA,
-    ROOM_ON_ANOTHER_NODE,
-    describe_quota_wait,
-    retry_later,
-)
 from backupsync.planner.lifecycle.moves.straggler_remediation import assess_stragglers, is_enforcing
 from backupsync.planner.lifecycle.moves.straggler_rule import why_default_only_observes
+from backupsync.planner.lifecycle.roles.ddp import workers
 from backupsync.planner.lifecycle.roles.ddp.pods import can_stay, has_room
 from backupsync.planner.lifecycle.roles.ddp.supervisors import reports
-from backupsync.planner.lifecycle.roles.ddp.workers import (
-    replacement_counts,
-    restart_workers,
-    restarts_left,
-    update_group,
-    why_no_restart,
-)
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import with_crash_nodes
 from backupsync.planner.lifecycle.state.descriptions import straggler_ranks
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
@@ -69,12 +58,12 @@ def _why_not_now(draft: PlanBuilder) -> str:
     group = draft.status.group
     if group.succeeded or group.exited_at is not None:
         return "some workers have already exited"
-    if why := why_no_restart(draft, counts=replacement_counts(draft)):
+    if why := workers.why_no_restart(draft, counts=workers.replacement_counts(draft)):
         return why
     # In a queue, each of them costs a restart, and the job gains nothing before the last one has moved.
-    each_counts = draft.observed.has_queue_quota and replacement_counts(draft)
+    each_counts = draft.observed.has_queue_quota and workers.replacement_counts(draft)
     slow_workers = len(straggler_ranks(draft.status))
-    if each_counts and slow_workers > 1 and slow_workers >= restarts_left(draft):
+    if each_counts and slow_workers > 1 and slow_workers >= workers.restarts_left(draft):
         return f"moving {slow_workers} workers one at a time would use up spec.runPolicy.backoffLimit"
     if reasons.PROGRAM_EDITED in draft.status.remarked:
         return "they could not start again, because a file that the script reads was edited"
@@ -93,7 +82,7 @@ def _begin(draft: PlanBuilder, remedy: Remediation) -> None:
     replacement = Replacement(
         purpose="Straggler", cause=cause, ranks=ranks, nodes=nodes, avoid=avoid, since=draft.now
     )
-    update_group(draft, replacement=_with_pods(draft, replacement))
+    workers.update_group(draft, replacement=_with_pods(draft, replacement))
     draft.emit_event("Normal", reasons.STRAGGLER_SURGED, _describe_request(remedy, ranks))
     draft.update(stragglers=waiting_for(draft.status.stragglers, ""))
 
@@ -124,8 +113,8 @@ def cancel_replacement(
     if (replacement := _current(draft)) is None:
         return
     if not has_failed:
-        retry_later(draft, replacement.ranks, waits_for)
-    update_group(draft, replacement=None)
+        replacement_room.retry_later(draft, replacement.ranks, waits_for)
+    workers.update_group(draft, replacement=None)
     draft.update(stragglers=structs.replace(draft.status.stragglers, under_way=None))
     message = (
         f"the replacement of {name_workers(replacement.ranks)} is cancelled, and training continues "
@@ -153,7 +142,7 @@ def _advance(draft: PlanBuilder, replacement: Replacement) -> None:
         cancel_replacement(draft, why, has_failed=decision.uses_budget, waits_for=waits_for)
     elif isinstance(decision, TakeOver):
         stopping = structs.replace(replacement, stage="Stopping", since=draft.now)
-        update_group(draft, replacement=stopping, stop_requests=draft.status.group.stop_requests + 1)
+        workers.update_group(draft, replacement=stopping, stop_requests=draft.status.group.stop_requests + 1)
     elif replacement.stage == "Stopping":
         _await_step(draft)
     else:
@@ -167,9 +156,9 @@ def _describe_wait(draft: PlanBuilder, withdrawn: NewPod | None) -> str:
     if not withdrawn.stage.has_no_node:
         return ""
     if withdrawn.quota is not None:
-        obstacle = _ROOM_MAY_BE_TAKEN if withdrawn.quota.fits_after_deletion else OVER_QUOTA
-        return describe_quota_wait(withdrawn.quota, obstacle)
-    return _ROOM_ON_THIS_NODE if draft.observed.single_node else ROOM_ON_ANOTHER_NODE
+        obstacle = _ROOM_MAY_BE_TAKEN if withdrawn.quota.fits_after_deletion else replacement_room.OVER_QUOTA
+        return replacement_room.describe_quota_wait(withdrawn.quota, obstacle)
+    return _ROOM_ON_THIS_NODE if draft.observed.single_node else replacement_room.ROOM_ON_ANOTHER_NODE
 
 
 def _useless_node(draft: PlanBuilder, replacement: Replacement) -> str:
@@ -227,4 +216,4 @@ def restart_after_step(draft: PlanBuilder) -> None:
     own_reports = (reported[member.id] for member in members if member.id in reported)
     has_begun = any(report.phase == "Stopping" or report.exit_code == Exit.RESTART for report in own_reports)
     if has_begun and all(can_stay(draft, member) for member in members):
-        restart_workers(draft, replacement.cause, counts=replacement_counts(draft))
+        workers.restart_workers(draft, replacement.cause, counts=workers.replacement_counts(draft))

@@ -5,14 +5,8 @@ from typing import Final, Literal
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import discard_evidence
+from backupsync.planner.lifecycle.state import descriptions
 from backupsync.planner.lifecycle.state.backoff import count_progress, with_rank
-from backupsync.planner.lifecycle.state.descriptions import (
-    MESSAGE_LIMIT,
-    describe_exit,
-    location_first,
-    name_of,
-    on_node,
-)
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.observed import NODE_RESTARTED, Replica, ReplicaId
 from backupsync.planner.lifecycle.types.replica_messages import error_digest
@@ -60,7 +54,7 @@ def _report_init_log(draft: PlanBuilder) -> None:
     if stopped:
         replica = stopped[0]
         draft.update(pending_told=())
-        message = f"pod {replica.pod} never started; its log ends with: {describe_exit(replica)}"
+        message = f"pod {replica.pod} never started; its log ends with: {descriptions.describe_exit(replica)}"
         draft.emit_event("Warning", reasons.INIT_CONTAINER_STOPPED, message)
 
 
@@ -83,8 +77,8 @@ def _check_stopped_worker(
     elif field == "late_attempt" and _crashed(replica):
         return  # it crashed before joining, so it did not hang
     elif replica.message.strip() and draft.observed.uses_pods:  # a local process keeps its log file
-        who = name_of(replica.id) + on_node(replica.node)
-        log = location_first(replica.message.strip()[-MESSAGE_LIMIT:])
+        who = descriptions.name_of(replica.id) + descriptions.on_node(replica.node)
+        log = descriptions.location_first(replica.message.strip()[-descriptions.MESSAGE_LIMIT :])
         message = f"{who} hung and its pod was deleted; its log ends with: {log}"
         draft.emit_event("Warning", reasons.WORKER_HUNG, message)
 

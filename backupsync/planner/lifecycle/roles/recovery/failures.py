@@ -9,15 +9,8 @@ from typing import Final, NamedTuple
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.aggregator_desired_state import bump_generation
+from backupsync.planner.lifecycle.state import descriptions
 from backupsync.planner.lifecycle.state.backoff import FailureKind, count_failure, count_progress, with_rank
-from backupsync.planner.lifecycle.state.descriptions import (
-    MESSAGE_LIMIT,
-    describe_exit,
-    describe_lost_node,
-    name_of,
-    on_node,
-    summarize_cause,
-)
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.observed import NODE_RESTARTED, Replica, ReplicaId
 from backupsync.runtime.exit_codes import Exit
@@ -48,7 +41,7 @@ DISAPPEARED: Final = Failure("disappeared", "it was deleted, or its node was los
 
 def on_lost_node(replica: Replica) -> Failure:
     """Return the failure of a replica whose node is unreachable or removed. It is not a crash."""
-    return Failure("is on a lost node", describe_lost_node(replica), "loss")
+    return Failure("is on a lost node", descriptions.describe_lost_node(replica), "loss")
 
 
 def hung(replica: Replica, timeout: float) -> Failure:
@@ -62,7 +55,9 @@ def describe_disruption(replica: Replica) -> tuple[str, FailureKind]:
     if replica.disruption == NODE_RESTARTED:
         return replica.message, "loss"
     detail = "" if replica.phase == "Pending" else replica.message  # that says why it had not started yet
-    message = "; ".join(filter(None, (replica.disruption or "deleted", detail.strip()[-MESSAGE_LIMIT:])))
+    message = "; ".join(
+        filter(None, (replica.disruption or "deleted", detail.strip()[-descriptions.MESSAGE_LIMIT :]))
+    )
     return message, "eviction" if replica.disruption else "loss"
 
 
@@ -74,8 +69,8 @@ def node_of(draft: PlanBuilder, id_: ReplicaId) -> str:
 
 def describe(draft: PlanBuilder, id_: ReplicaId, what: str, kind: FailureKind) -> str:
     """Return a failure in words: the replica's name, its node if it has crashed, and `what` happened."""
-    where = on_node(node_of(draft, id_)) if kind == "crash" else ""
-    return f"{name_of(id_)}{where} {what}"
+    where = descriptions.on_node(node_of(draft, id_)) if kind == "crash" else ""
+    return f"{descriptions.name_of(id_)}{where} {what}"
 
 
 def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
@@ -89,7 +84,7 @@ def count(draft: PlanBuilder, id_: ReplicaId, kind: FailureKind) -> None:
 def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: FailureKind) -> bool:
     """Count a replica's failure. If that exceeds `backoffLimit`, fail the job and return False."""
     count(draft, id_, kind)
-    draft.update(last_failure=summarize_cause(f"{describe(draft, id_, what, kind)}: {detail}"))
+    draft.update(last_failure=descriptions.summarize_cause(f"{describe(draft, id_, what, kind)}: {detail}"))
     crashes = draft.history(id_.rank, id_.role).crashes
     limit = draft.spec.run_policy.backoff_limit
     if crashes > limit:
@@ -97,7 +92,7 @@ def record(draft: PlanBuilder, id_: ReplicaId, what: str, detail: str, kind: Fai
         how_often = "once" if crashes == 1 else f"{crashes} times"
         message = (
             f"{who.format(id_.rank)} failed {how_often} (spec.runPolicy.backoffLimit is {limit}); "
-            f"attempt {id_.attempt}{on_node(node_of(draft, id_))} {what}: {detail}"
+            f"attempt {id_.attempt}{descriptions.on_node(node_of(draft, id_))} {what}: {detail}"
         )
         draft.fail(reason, message)
     return crashes <= limit
@@ -127,8 +122,8 @@ def permanent_reason(replica: Replica) -> reasons.Reason:
 
 def fail_permanently(draft: PlanBuilder, replica: Replica, reason: reasons.Reason | None = None) -> None:
     """Fail the job for a replica's non-retryable error. Without a `reason`, the exit code gives it."""
-    who = name_of(replica.id) + on_node(replica.node)
-    message = f"{who} failed with a non-retryable error: {describe_exit(replica)}"
+    who = descriptions.name_of(replica.id) + descriptions.on_node(replica.node)
+    message = f"{who} failed with a non-retryable error: {descriptions.describe_exit(replica)}"
     draft.fail(reason or permanent_reason(replica), message)
 
 

@@ -14,14 +14,8 @@ from backupsync.planner.lifecycle.roles.aggregator import can_restart
 from backupsync.planner.lifecycle.roles.membership import replace_worker
 from backupsync.planner.lifecycle.roles.recovery import failures
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import record_crash
+from backupsync.planner.lifecycle.state import descriptions
 from backupsync.planner.lifecycle.state.backoff import delay_after
-from backupsync.planner.lifecycle.state.descriptions import (
-    describe_exit,
-    location_first,
-    name_of,
-    summarize_cause,
-    truncate_middle,
-)
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.planner.lifecycle.types.replica_messages import Fact
@@ -64,14 +58,14 @@ def retry_start(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> N
     """Replace a worker that has failed to start. That counts only if the others cannot train without it."""
     record_crash(draft, member, replica)
     rank = member.rank
-    detail = location_first(describe_exit(replica))
+    detail = descriptions.location_first(descriptions.describe_exit(replica))
     hint = describe_likely_cause(draft, replica.facts)
     remedy = f"{hint}; if so, restore or correct it"
     if replica.exit is ExitKind.OUT_OF_MEMORY:  # also the code of a SIGKILL, which says nothing of an edit
         hint = "it was killed, or ran out of memory"
         remedy = "if the next attempt fails too, check how much memory the worker needs while it loads"
     failure = failures.describe(draft, replica.id, _WHAT, "crash")
-    fact = f"{failure}: {truncate_middle(detail, _CAUSE_LENGTH)}"
+    fact = f"{failure}: {descriptions.truncate_middle(detail, _CAUSE_LENGTH)}"
     draft.set_remark(Remark(reasons.WORKER_CANNOT_START, fact, remedy))
     draft.update_history(rank, start_failures=draft.history(rank).start_failures + 1)
     if _others_can_train(draft, member):
@@ -141,10 +135,10 @@ def retry_or_stop(draft: PlanBuilder, member: MemberIntent, replica: Replica) ->
 
     A job whose checkpoints would be lost waits for `belowQuorum.deadlineSeconds` instead.
     """
-    fact = f"{name_of(replica.id)} was turned away: {describe_exit(replica)}"
+    fact = f"{descriptions.name_of(replica.id)} was turned away: {descriptions.describe_exit(replica)}"
     tries = draft.history(member.rank).start_failures + 1
     draft.update_history(member.rank, start_failures=tries)
-    draft.update(refused_at=draft.now, last_failure=summarize_cause(fact))
+    draft.update(refused_at=draft.now, last_failure=descriptions.summarize_cause(fact))
     if tries >= _REFUSED_TRIES and not _others_can_train(draft, member) and can_restart(draft):
         message = (
             f"{fact}; too few other workers are left to train, so the job stops; undo the change if it was "

@@ -4,23 +4,12 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.planner.lifecycle import structs
-from backupsync.planner.lifecycle.roles.gpus import (
-    fail_if_too_few_gpus,
-    has_unusable_gpu,
-    record_unusable_gpu,
-)
+from backupsync.planner.lifecycle.roles import gpus
 from backupsync.planner.lifecycle.roles.membership import promote, replace_worker
 from backupsync.planner.lifecycle.roles.pending_pods import below_quorum
-from backupsync.planner.lifecycle.roles.recovery import failures
+from backupsync.planner.lifecycle.roles.recovery import failures, start_failures
 from backupsync.planner.lifecycle.roles.recovery.crash_accounting import record_program_error
 from backupsync.planner.lifecycle.roles.recovery.crash_nodes import record_crash
-from backupsync.planner.lifecycle.roles.recovery.start_failures import (
-    describe_likely_cause,
-    is_start_failure,
-    retry_or_stop,
-    retry_start,
-    was_turned_away,
-)
 from backupsync.planner.lifecycle.state.backoff import FailureKind
 from backupsync.planner.lifecycle.state.descriptions import describe_exit, location_first, name_of, on_node
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
@@ -116,7 +105,7 @@ def _check_worker(draft: PlanBuilder, member: MemberIntent) -> None:
             _replace(draft, member, *failures.DISAPPEARED)
     elif replica.phase != "Exited":
         _check_live_worker(draft, member, replica)
-    elif has_unusable_gpu(replica):
+    elif gpus.has_unusable_gpu(replica):
         _handle_unusable_gpu(draft, member, replica)
     elif member.candidate:
         _handle_surge_exit(draft, member, replica)
@@ -159,12 +148,14 @@ def _wait_for_end_of_loop(draft: PlanBuilder, member: MemberIntent, replica: Rep
 
 
 def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    failed_to_start = is_start_failure(draft, member, replica, is_restarting=is_restarting(draft, member))
+    failed_to_start = start_failures.is_start_failure(
+        draft, member, replica, is_restarting=is_restarting(draft, member)
+    )
     match replica.exit:
-        case _ if was_turned_away(replica, failed_to_start=failed_to_start):
-            retry_or_stop(draft, member, replica)
+        case _ if start_failures.was_turned_away(replica, failed_to_start=failed_to_start):
+            start_failures.retry_or_stop(draft, member, replica)
         case _ if failed_to_start and replica.exit is not ExitKind.SUCCEEDED:
-            retry_start(draft, member, replica)
+            start_failures.retry_start(draft, member, replica)
         case ExitKind.PERMANENT:
             failures.fail_permanently(draft, replica)
         case ExitKind.DISRUPTED:
@@ -195,10 +186,10 @@ def _handle_exit(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> 
 
 
 def _handle_unusable_gpu(draft: PlanBuilder, member: MemberIntent, replica: Replica) -> None:
-    record_unusable_gpu(draft, replica)
+    gpus.record_unusable_gpu(draft, replica)
     if not member.candidate:
         draft.update_history(member.rank, gpu_failures=draft.history(member.rank).gpu_failures + 1)
-        fail_if_too_few_gpus(draft)
+        gpus.fail_if_too_few_gpus(draft)
     if not draft.finished:
         _replace(draft, member, f"has no usable GPU on node {replica.node}", describe_exit(replica), "loss")
 
@@ -213,7 +204,7 @@ def _handle_clean_exit(
     if draft.wait_until(failures.exited_since(draft, member.id) + failures.EXIT_GRACE_SECONDS):
         draft.note(f"{name_of(member.id)} exited with code 0; waiting to see whether the job has ended")
     elif failed_to_start:
-        retry_start(draft, member, replica)
+        start_failures.retry_start(draft, member, replica)
     else:
         advice = 'to end the job from the program, call session.finish("reason")'
         message = f"it exited with code 0 before the job ended; {advice}"
@@ -298,10 +289,10 @@ def _handle_unresponsive(draft: PlanBuilder, member: MemberIntent, replica: Repl
 
 def _handle_surge_exit(draft: PlanBuilder, candidate: MemberIntent, replica: Replica) -> None:
     detail = describe_exit(replica)
-    if was_turned_away(replica, failed_to_start=True):
+    if start_failures.was_turned_away(replica, failed_to_start=True):
         draft.update(refused_at=draft.now)
     elif replica.exit is ExitKind.PERMANENT or replica.exit_code == Exit.BROKEN:
-        detail = f"{describe_likely_cause(draft, replica.facts)}: {detail}"
+        detail = f"{start_failures.describe_likely_cause(draft, replica.facts)}: {detail}"
     has_crashed = replica.exit in (ExitKind.RETRYABLE, ExitKind.OUT_OF_MEMORY) and not replica.stopping
     if has_crashed and replica.exit_code != Exit.UNAVAILABLE:
         record_crash(draft, candidate, replica)

@@ -6,21 +6,10 @@ from typing import Final, NamedTuple
 from backupsync import reasons
 from backupsync.analysis.memory_needs import ContainerMemory
 from backupsync.planner.lifecycle import structs
+from backupsync.planner.lifecycle.roles import pending_pods
 from backupsync.planner.lifecycle.roles.aggregator import allocate_epoch, can_restart
 from backupsync.planner.lifecycle.roles.membership import finds_nodes_full
-from backupsync.planner.lifecycle.roles.pending_pods import (
-    SETTLING_SECONDS,
-    SLOW_REASONS,
-    TRANSIENT_REASONS,
-    below_quorum,
-)
-from backupsync.planner.lifecycle.roles.sharding.default_shards import (
-    awaits_old_pods,
-    give_up_shards,
-    has_default_shards,
-    requests_estimated_memory,
-    without_given_up_shards,
-)
+from backupsync.planner.lifecycle.roles.sharding import default_shards
 from backupsync.planner.lifecycle.state.descriptions import name_of
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.observed import Rejection
@@ -48,7 +37,7 @@ class _Obstacle(NamedTuple):
 
 def apply_given_up_shards(draft: PlanBuilder) -> None:
     """Make the rest of this plan see a job without shards, if the job has given them up."""
-    draft.job = without_given_up_shards(draft.job, draft.status)
+    draft.job = default_shards.without_given_up_shards(draft.job, draft.status)
     if draft.status.default_shards.is_given_up and not draft.spec.aggregation.shard_replicas:
         rejections = tuple(rejection for rejection in draft.observed.rejections if not _of_shard(rejection))
         draft.observed = structs.replace(draft.observed, rejections=rejections)
@@ -56,12 +45,12 @@ def apply_given_up_shards(draft: PlanBuilder) -> None:
 
 def check_default_shards(draft: PlanBuilder) -> None:
     """Decide whether the job must restart because of its default shards, and restart it once it has saved."""
-    if has_default_shards(draft.job) and can_restart(draft):
+    if default_shards.has_default_shards(draft.job) and can_restart(draft):
         _check_memory(draft)
         _check_obstacles(draft)
         if draft.status.default_shards.restart_from and not _may_have_unsaved_iterations(draft):
             _restart(draft)
-    if awaits_old_pods(draft.status):
+    if default_shards.awaits_old_pods(draft.status):
         _stop_old_pods(draft)
 
 
@@ -75,8 +64,10 @@ def _check_memory(draft: PlanBuilder) -> None:
     pods = draft.running_replicas("shard")
     limits = (pod.memory.limit for pod in pods if pod.memory.limit)
     if too_low := [limit for limit in limits if not ContainerMemory(request=limit).covers(mebibytes)]:
-        give_up_shards(draft, f"each needs {mebibytes}Mi of memory, and has a limit of {too_low[0]}")
-    elif requests_estimated_memory(draft.job) and mebibytes > state.mebibytes:
+        default_shards.give_up_shards(
+            draft, f"each needs {mebibytes}Mi of memory, and has a limit of {too_low[0]}"
+        )
+    elif default_shards.requests_estimated_memory(draft.job) and mebibytes > state.mebibytes:
         state = structs.replace(state, mebibytes=mebibytes)
         if not state.restart_from and not all(pod.memory.covers(mebibytes) for pod in pods):
             state = structs.replace(state, restart_from=draft.status.aggregator.attempt)
@@ -96,7 +87,7 @@ def _check_obstacles(draft: PlanBuilder) -> None:
     if draft.status.pending_since is not None:  # the job would fail at its deadline
         due = min(due, draft.status.pending_since + draft.spec.run_policy.pending_deadline_seconds)
     if not draft.wait_until(due):
-        give_up_shards(draft, obstacle.cause)
+        default_shards.give_up_shards(draft, obstacle.cause)
 
 
 def _obstacles(draft: PlanBuilder) -> Iterator[_Obstacle]:
@@ -129,7 +120,7 @@ def _displaced_pods(draft: PlanBuilder) -> Iterator[_Obstacle]:
     if not shards:
         return
     others = {id_ for id_ in draft.intended(candidates=False) if id_.role != "shard"}
-    is_held_up = below_quorum(draft)
+    is_held_up = pending_pods.below_quorum(draft)
     for rejection in draft.observed.rejections:
         id_ = rejection.replica
         if id_ in others and id_ not in draft.replicas and is_held_by_any_pod(rejection.message):
@@ -149,7 +140,7 @@ def _refused_shards(draft: PlanBuilder) -> Iterator[_Obstacle]:
         return  # the job needs an edit anyway
     for rejection in filter(_of_shard, rejections):
         seconds = 0.0 if rejection.is_permanent else REFUSED_SECONDS
-        if rejection.reason in TRANSIENT_REASONS:
+        if rejection.reason in pending_pods.TRANSIENT_REASONS:
             seconds = STARTING_SECONDS
         yield _Obstacle(f"the API server refuses them: {rejection.message}", seconds)
 
@@ -159,10 +150,10 @@ def _pending_shards(draft: PlanBuilder) -> Iterator[_Obstacle]:
         pod = draft.replicas.get(shard.id)
         if pod is None or pod.phase != "Pending":
             continue
-        is_stuck = pod.reason not in ("", *SLOW_REASONS)
+        is_stuck = pod.reason not in ("", *pending_pods.SLOW_REASONS)
         if _has_workers(draft, running=not is_stuck):
             details = (f"{name_of(pod.id)} is pending", pod.reason, without_preemption(pod.message))
-            seconds = SETTLING_SECONDS if is_stuck else STARTING_SECONDS
+            seconds = pending_pods.SETTLING_SECONDS if is_stuck else STARTING_SECONDS
             yield _Obstacle(": ".join(filter(None, details)), seconds)
 
 

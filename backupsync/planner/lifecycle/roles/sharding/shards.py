@@ -5,11 +5,7 @@ As for workers, an attempt is recorded in the status before its replica starts, 
 
 from backupsync.planner.lifecycle import structs
 from backupsync.planner.lifecycle.roles.membership import aggregator_comes_first, start, wait_for_backoff
-from backupsync.planner.lifecycle.roles.sharding.shard_nodes import (
-    describe_shard_wait,
-    node_for,
-    workers_per_node,
-)
+from backupsync.planner.lifecycle.roles.sharding import shard_nodes
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.status import ShardIntent
 from backupsync.planner.stragglers.remediation_history import suspect_nodes
@@ -71,7 +67,7 @@ def start_shards(draft: PlanBuilder) -> None:
     """Start the missing shards, unless they wait for their backoff, the aggregator or the workers' nodes."""
     if aggregator_comes_first(draft):
         return
-    if why := describe_shard_wait(draft):
+    if why := shard_nodes.describe_shard_wait(draft):
         draft.note(why)
         return
     for shard in draft.status.shards:
@@ -83,8 +79,8 @@ def start_shards(draft: PlanBuilder) -> None:
 
 
 def _choose_node(draft: PlanBuilder, shard: ShardIntent) -> None:
-    if draft.observed.shards_follow_workers and shard.target not in workers_per_node(draft):
-        target = shard.target if shard.requires_target else node_for(draft, shard)
+    if draft.observed.shards_follow_workers and shard.target not in shard_nodes.workers_per_node(draft):
+        target = shard.target if shard.requires_target else shard_nodes.node_for(draft, shard)
         draft.set_shard(structs.replace(shard, follows_workers=True, target=target))
 
 
