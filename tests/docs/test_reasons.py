@@ -58,7 +58,7 @@ def test_the_planner_reports_a_reason_only_where_the_page_lists_it():
     listed = {g.title: {*g.shared, *(entry.reason for entry in g.entries)} for g in groups.ALL}
     events = set().union(*(found for title, found in listed.items() if "Events" in title))
     checked, misplaced = 0, []
-    for path in (ROOT / "backupsync/planner/lifecycle").glob("*.py"):
+    for path in (ROOT / "backupsync/planner").rglob("*.py"):
         for node in ast.walk(ast.parse(sources()[path])):
             match node:
                 case ast.Call(ast.Attribute(attr="condition"), [ast.Constant(kind), _, reason, *_]):
@@ -70,6 +70,6 @@ def test_the_planner_reports_a_reason_only_where_the_page_lists_it():
                 case _:
                     continue
             checked += 1
-            misplaced += [(path.name, node.lineno, one) for one in named_in(ast.unparse(reason)) - allowed]
+            misplaced += [(path.name, node.lineno, name) for name in named_in(ast.unparse(reason)) - allowed]
     assert checked
     assert misplaced == [], "add the group to `also` in the declaration"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-PACKAGE = Path(__file__).parents[2] / "backupsync"
+PACKAGE = Path(__file__).parents[2] / "backupsync/planner"
 CLASSIFIERS = {"lifecycle/types/observed.py", "lifecycle/types/replica_messages.py"}
 OWN_MESSAGES = {"lifecycle/job/conditions.py": ["problem not in accepted.message"]}
 """The planner looks into a condition that it has written itself, so that it emits each event only once."""
