@@ -121,6 +121,7 @@ WAITING_FOR_SHARDS = groups.READY.declare(
     "fallen silent with the last copy of a part, and the job [waits for them](failures.md#outages).",
     remedy="Wait for a silent shard, and check its machine and the network. If a shard has never connected, "
     "`backupsync logs NAME --shard INDEX` says why.",
+    also=[groups.EVENTS],
 )
 AGGREGATOR_NOT_READY = groups.READY.declare(
     "AggregatorNotReady",

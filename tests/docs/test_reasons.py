@@ -57,7 +57,8 @@ def test_no_reason_is_made_up_outside_the_declarations():
 def test_the_planner_reports_a_reason_only_where_the_page_lists_it():
     listed = {g.title: {*g.shared, *(entry.reason for entry in g.entries)} for g in groups.ALL}
     events = set().union(*(found for title, found in listed.items() if "Events" in title))
-    checked, misplaced = 0, []
+    checked = set()
+    misplaced = []
     for path in (ROOT / "backupsync/planner").rglob("*.py"):
         for node in ast.walk(ast.parse(sources()[path])):
             match node:
@@ -69,7 +70,7 @@ def test_the_planner_reports_a_reason_only_where_the_page_lists_it():
                     allowed = listed["Condition Failed"]
                 case _:
                     continue
-            checked += 1
+            checked.add(path.parent.name)
             misplaced += [(path.name, node.lineno, name) for name in named_in(ast.unparse(reason)) - allowed]
-    assert checked
+    assert checked >= {"lifecycle", "kinds", "moves", "job", "roles", "ddp", "recovery", "sharding"}
     assert misplaced == [], "add the group to `also` in the declaration"
