@@ -216,9 +216,7 @@ def template_problems(job: BackupSyncJob) -> Iterator[Problem]:
 def template_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:
     """Return a role's pod template; empty if the manifest has none."""
     section: RoleSpec | None = getattr(job.spec, role)
-    if section is None:
-        return {}
-    return section.template or {}
+    return {} if section is None else section.template or {}
 
 
 def pod_spec_of(job: BackupSyncJob, role: Role) -> Mapping[str, Any]:

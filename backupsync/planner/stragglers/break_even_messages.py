@@ -80,12 +80,6 @@ def detected_event(member: MemberView, verdict: WorkerHealth, price: float) -> E
     return Event(kind="Warning", reason=reasons.STRAGGLER_DETECTED, message=message)
 
 
-def recovered_event(member: MemberView) -> Event:
-    """Return the event that says that a straggler is no longer slow."""
-    message = f"{name_worker(member)} is no longer slow"
-    return Event(kind="Normal", reason=reasons.STRAGGLER_RECOVERED, message=message)
-
-
 def too_many_slow_event(slow_count: int, worker_count: int) -> Event:
     """Return the warning that too many workers are slow at once for all of them to be replaced."""
     message = (

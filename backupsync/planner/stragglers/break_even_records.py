@@ -294,7 +294,8 @@ class BreakEvenRecords:
         """Count one more block at normal speed. The last of `FOLLOW_UP_BLOCKS` completes the recovery."""
         if record.fast_blocks + 1 < FOLLOW_UP_BLOCKS:
             return structs.replace(record, fast_blocks=record.fast_blocks + 1)
-        self.events.append(break_even_messages.recovered_event(self.readings[record.rank].member))
+        message = f"{break_even_messages.name_worker(self.readings[record.rank].member)} is no longer slow"
+        self.events.append(Event(kind="Normal", reason=reasons.STRAGGLER_RECOVERED, message=message))
         return _recovered(record)
 
     def _announce(self, rank: int, verdict: WorkerHealth) -> None:

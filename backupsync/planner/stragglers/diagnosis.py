@@ -187,19 +187,11 @@ def _describe_busy_time(measure: Measurement) -> str:
 
 def cause_of(sample: WorkerSample, peers: Sequence[WorkerSample]) -> tuple[Cause, str]:
     """Return why a worker is slow, if known. Throttling and contention come first, as users can fix them."""
+    throttled = _finite(peer.throttled_ratio for peer in peers)
+    contended = _finite(_contention_ratio(peer) for peer in peers)
     shares: tuple[tuple[Cause, float | None, list[float], str], ...] = (
-        (
-            "throttling",
-            sample.throttled_ratio,
-            _finite(peer.throttled_ratio for peer in peers),
-            "it is throttled by its CPU limit",
-        ),
-        (
-            "contention",
-            _contention_ratio(sample),
-            _finite(_contention_ratio(peer) for peer in peers),
-            "it waits for a CPU that other processes use",
-        ),
+        ("throttling", sample.throttled_ratio, throttled, "it is throttled by its CPU limit"),
+        ("contention", _contention_ratio(sample), contended, "it waits for a CPU that other processes use"),
     )
     # The waits of several threads add up, so a share can exceed 1.
     candidates = [

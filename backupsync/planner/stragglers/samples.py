@@ -135,11 +135,8 @@ def samples_of(series: Iterable[Series], *, epoch: int, now: float, stale_after:
     newest = max(entry.at for entry in chain.from_iterable(targets.values()))
     if problem := _age_problem(newest, now, stale_after):
         return unusable_samples(*problem, epoch=epoch, at=newest)
-    scraped = []
-    for entries in targets.values():
-        recent = [entry for entry in entries if newest - entry.at <= stale_after]
-        if recent:
-            scraped.append(recent)
+    recent = ([e for e in entries if newest - e.at <= stale_after] for entries in targets.values())
+    scraped = [entries for entries in recent if entries]
     if len(scraped) > 1:
         differing = ", ".join(_differing_labels(targets.keys()))
         message = (

@@ -185,8 +185,11 @@ class _Poller:
             return None
         if desired is not None and status.applied < desired.order:
             self._sent = None
-        if code in (*_DELIVERED, HTTPStatus.UNAUTHORIZED):  # only now is it known who has responded
-            self._set_token_accepted(code in _DELIVERED)
+        # Only now is it known who has responded.
+        accepted = code in _DELIVERED
+        if (accepted or code == HTTPStatus.UNAUTHORIZED) and accepted != self.state.token_accepted:
+            self.state.token_accepted = accepted
+            self._enqueue()
         return status
 
     async def _control(self, desired: Desired) -> int:
@@ -204,11 +207,6 @@ class _Poller:
                     text,
                 )
             return response.status
-
-    def _set_token_accepted(self, accepted: bool) -> None:
-        if accepted != self.state.token_accepted:
-            self.state.token_accepted = accepted
-            self._enqueue()
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:

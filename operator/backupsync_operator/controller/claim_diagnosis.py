@@ -87,7 +87,8 @@ def _diagnose(claim: Object, events: list[Object], job: Object, now: float) -> D
     if not provisioning_events:
         return None
     event = max(reversed(provisioning_events), key=_significance)
-    began = min(_first_seen(each) for each in provisioning_events)
+    times = (e.get("firstTimestamp") or e["metadata"].get("creationTimestamp") for e in provisioning_events)
+    began = min(seconds_of(time) or 0.0 for time in times)
     is_certain = now >= began + SETTLING_SECONDS or (_has_default(job) and _refuses_sharing(claim, event))
     if is_certain and (cause := _provisioning_failure(claim, event, job)):
         return Diagnosis(f"{not_bound} {cause}", is_stuck=True)
@@ -98,10 +99,6 @@ def _significance(event: Object) -> tuple[bool, bool]:
     """Return a sort key that is highest for the event that best explains why a PVC is pending."""
     is_result = event.get("type") == "Warning" or event.get("reason") == "ProvisioningSucceeded"
     return is_result, event.get("reason") != _WAITING_FOR_DRIVER
-
-
-def _first_seen(event: Object) -> float:
-    return seconds_of(event.get("firstTimestamp") or event["metadata"].get("creationTimestamp")) or 0.0
 
 
 def _message(event: Object) -> str:

@@ -9,14 +9,16 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
 from backupsync.planner.kube import names
+from backupsync.planner.moves import Backoff
 from backupsync.spec.retired import job_of_retired_pod
 from backupsync_operator.clock import loop_time
 from backupsync_operator.controller.child_objects import ChildObjects
-from backupsync_operator.controller.workqueue import MAX_DOUBLINGS, WorkQueue
+from backupsync_operator.controller.workqueue import WorkQueue
 from backupsync_operator.k8s.api import Api, ApiError, Invalid
 from backupsync_operator.k8s.informer_cache import InformerCache, Object, key_of
 from backupsync_operator.k8s.kinds import CHILDREN, JOBS, NODES, PODS, WORKLOADS, Kind
@@ -53,7 +55,7 @@ class GarbageCollector:
         self._namespaces: tuple[str | None, ...] = namespaces or (None,)
         self._cluster_wide = not namespaces
         self._resync_requested = asyncio.Event()
-        self._failures: dict[str | None, int] = {}
+        self._failures: Counter[str | None] = Counter()
         """By namespace (None: the whole cluster), how many relists in a row have failed."""
 
     def request_resync(self) -> None:
@@ -97,9 +99,8 @@ class GarbageCollector:
         if not errors:
             self._failures[namespace] = 0
             return LIST_SECONDS
-        count = self._failures.get(namespace, 0) + 1
-        self._failures[namespace] = count
-        pause: float = min(LIST_SECONDS, MIN_BACKOFF_SECONDS * 2.0 ** min(count - 1, MAX_DOUBLINGS))
+        self._failures[namespace] += 1
+        pause = Backoff(MIN_BACKOFF_SECONDS, LIST_SECONDS).after_tries(self._failures[namespace])
         _log.warning(
             "could not list all objects for the periodic resync, retrying in %.1f s: %s", pause, errors[0]
         )

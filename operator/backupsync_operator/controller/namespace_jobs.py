@@ -9,6 +9,7 @@ from msgspec import ValidationError
 from backupsync import reasons
 from backupsync.planner.lifecycle.types.quota_order import NamespaceJob, NamespaceJobs
 from backupsync.planner.lifecycle.types.status import JobStatus
+from backupsync.spec.pods import value_at
 from backupsync_operator.k8s.informer_cache import InformerCache
 from backupsync_operator.k8s.kinds import PODS, Key
 from backupsync_operator.k8s.nodes import seconds_of
@@ -110,10 +111,7 @@ class NamespaceTracker:
         restarting_since = None
         if memory is not None and _is_restarting(memory):
             earlier = namespace.jobs.get(key.name)
-            if earlier is not None and earlier.restarting_since:
-                restarting_since = earlier.restarting_since
-            else:
-                restarting_since = self._clock()
+            restarting_since = (earlier.restarting_since if earlier is not None else None) or self._clock()
         job = NamespaceJob(
             name=key.name,
             created=self._created(key),
@@ -127,7 +125,4 @@ class NamespaceTracker:
         return job
 
     def _created(self, key: Key) -> float:
-        resource = self._store.job(key)
-        if not resource:
-            return 0.0
-        return seconds_of(resource["metadata"].get("creationTimestamp")) or 0.0
+        return seconds_of(value_at(self._store.job(key), "metadata", "creationTimestamp")) or 0.0

@@ -258,10 +258,13 @@ class Reconciler:
         observed = observation.observed
         planned = decision.plan
         await self._write_status(record, observed, decision)
-        self._track_progress(record, planned.status, observed)
-        self._metrics.each_job.planned(
-            record.key, record.uid, decision.context.job, planned, time.time(), observed
-        )
+        self._metrics.state(record.key, planned.status.phase)
+        if planned.status.phase in ("Succeeded", "Failed") or is_idle(planned.status, observed):
+            self.progress.drop(record.key)
+        else:
+            self.progress.follow(record.key, loop_time())
+        job = decision.context.job
+        self._metrics.each_job.planned(record.key, record.uid, job, planned, time.time(), observed)
         self._report_refusals(record, observed.aggregator)
 
     async def _execute(
@@ -359,8 +362,20 @@ class Reconciler:
 
     async def _write_status(self, record: JobRecord, observed: Observed, decision: _Decision) -> None:
         """Write the status if something important has changed; the rest waits for a progress update."""
-        memory = decision.plan.status
-        view = self._status_inputs(record, observed, decision)
+        planned = decision.plan
+        memory = planned.status
+        view = StatusInputs(
+            job=decision.context.job,
+            generation=record.generation,
+            replicas=observed.replicas,
+            images=record.start.images,
+            defaults=record.start.defaults,
+            operator_version=backupsync.__version__,
+            explanation=planned.explanation,
+            aggregator_ready=self._is_aggregator_ready(record, memory, observed),
+            verdicts=planned.assessment.verdicts if planned.assessment is not None else (),
+            remarks=observed.aggregator.remarks if observed.aggregator is not None else None,
+        )
         if memory.key != record.memory.key:
             record.secret_at = None  # the Secret may have another name now
         must_write = record.needs_write(memory, record.generation)
@@ -372,21 +387,6 @@ class Reconciler:
         if not must_write and is_idle(memory, observed):  # an idle job gets no periodic updates
             await self._writer.write_progress(record)
 
-    def _status_inputs(self, record: JobRecord, observed: Observed, decision: _Decision) -> StatusInputs:
-        planned = decision.plan
-        return StatusInputs(
-            job=decision.context.job,
-            generation=record.generation,
-            replicas=observed.replicas,
-            images=record.start.images,
-            defaults=record.start.defaults,
-            operator_version=backupsync.__version__,
-            explanation=planned.explanation,
-            aggregator_ready=self._is_aggregator_ready(record, planned.status, observed),
-            verdicts=planned.assessment.verdicts if planned.assessment is not None else (),
-            remarks=observed.aggregator.remarks if observed.aggregator is not None else None,
-        )
-
     def _is_aggregator_ready(self, record: JobRecord, memory: JobStatus, observed: Observed) -> bool:
         pod = self._observer.aggregator_pod(record, memory)
         # Use the container's readiness, because a failed sidecar keeps the pod from being ready.
@@ -394,13 +394,6 @@ class Reconciler:
             return False
         current = ReplicaId("aggregator", 0, memory.aggregator.attempt)
         return all(replica.node_ready for replica in observed.replicas if replica.id == current)
-
-    def _track_progress(self, record: JobRecord, memory: JobStatus, observed: Observed) -> None:
-        self._metrics.state(record.key, memory.phase)
-        if memory.phase in ("Succeeded", "Failed") or is_idle(memory, observed):
-            self.progress.drop(record.key)
-        else:
-            self.progress.follow(record.key, loop_time())
 
     def _report_refusals(self, record: JobRecord, reported: AggregatorStatus | None) -> None:
         refusals = reported.refusals if reported is not None else ()

@@ -7,9 +7,11 @@ is queued again afterwards. Failures back off exponentially, with jitter.
 import asyncio
 import logging
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final
 
+from backupsync.planner.moves import Backoff
 from backupsync_operator.clock import loop_time
 from backupsync_operator.k8s.api import ApiError
 from backupsync_operator.k8s.kinds import Key
@@ -17,8 +19,6 @@ from backupsync_operator.telemetry.metrics import OperatorMetrics
 
 MIN_BACKOFF_SECONDS: Final = 0.5
 MAX_BACKOFF_SECONDS: Final = 60.0
-MAX_DOUBLINGS: Final = 32
-"""Limits the exponent of a backoff, which would otherwise overflow a float during a long outage."""
 RECONCILE_SECONDS: Final = 300.0
 """Timeout of one reconcile; each request in it also has its own timeout."""
 Reconcile = Callable[[Key], Awaitable[float | None]]
@@ -37,15 +37,14 @@ class WorkQueue:
         longest_pause: float = MAX_BACKOFF_SECONDS,
         draw: Callable[[], float] = random.random,
     ) -> None:
-        self._first_pause = first_pause
-        self._longest_pause = longest_pause
+        self._backoff = Backoff(first_pause, longest_pause)
         self._draw = draw
         self._ready: dict[Key, float] = {}
         """The keys that are due, in order, with the loop time at which each became due."""
         self._timers: dict[Key, asyncio.TimerHandle] = {}
         self._processing: dict[Key, float] = {}
         self._dirty: set[Key] = set()
-        self._failures: dict[Key, int] = {}
+        self._failures: Counter[Key] = Counter()
         self._wakeup: asyncio.Event = asyncio.Event()
 
     def add(self, key: Key) -> None:
@@ -88,15 +87,13 @@ class WorkQueue:
 
     def failed(self, key: Key) -> float:
         """Requeue `key` after a failure, and return the backoff in seconds."""
-        count = self._failures.get(key, 0) + 1
-        self._failures[key] = count
-        pause: float = min(self._longest_pause, self._first_pause * 2.0 ** min(count - 1, MAX_DOUBLINGS))
+        self._failures[key] += 1
         jitter = 0.75 + 0.5 * self._draw()  # so that jobs that failed together do not retry together
-        pause *= jitter
+        pause = self._backoff.after_tries(self._failures[key]) * jitter
         if key in self._dirty:
             # A change in the meantime may fix the failure: retry soon, but do not spin on a burst of events.
             self._dirty.discard(key)
-            pause = min(pause, self._first_pause)
+            pause = min(pause, self._backoff.first_seconds)
         self._release(key, pause)
         return pause
 

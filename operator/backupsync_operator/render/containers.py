@@ -296,7 +296,8 @@ def complete_container(
     if role == "worker" and not _has_shared_memory(result["volumeMounts"], pod_spec):
         result["volumeMounts"].append({"name": _SHM, "mountPath": _SHM_PATH})
     result["securityContext"] = _security(context, container.get("securityContext") or {}, pod_spec)
-    if context.runs_program(role) and any(_holds_program(m) for m in container.get("volumeMounts") or ()):
+    paths = (f"{_path(mount)}/" for mount in container.get("volumeMounts") or ())
+    if context.runs_program(role) and any(path.startswith(f"{names.PROGRAM_DIRECTORY}/") for path in paths):
         result.setdefault("workingDir", names.PROGRAM_DIRECTORY)
     if role == "aggregator":  # it detects a frozen worker or shard by their heartbeats
         for name, probe in _probes(context).items():
@@ -403,10 +404,6 @@ def _mounts(context: JobContext, role: Role, given: list[dict[str, Any]]) -> lis
 def _has_shared_memory(mounts: list[dict[str, Any]], pod_spec: dict[str, Any]) -> bool:
     """Whether the default /dev/shm, whose 64 MiB suit neither DataLoaders nor NCCL, is already replaced."""
     return bool(pod_spec.get("hostIPC")) or any(_path(mount) in (_SHM_PATH, "/dev") for mount in mounts)
-
-
-def _holds_program(mount: dict[str, Any]) -> bool:
-    return f"{_path(mount)}/".startswith(f"{names.PROGRAM_DIRECTORY}/")
 
 
 def _path(mount: dict[str, Any]) -> str:

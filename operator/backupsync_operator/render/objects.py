@@ -24,7 +24,8 @@ def services(context: JobContext, epoch: int) -> list[dict[str, Any]]:
 
 def service(context: JobContext, epoch: int) -> dict[str, Any]:
     """Return the headless Service that reaches the aggregator of `epoch`, even before it is ready."""
-    return _service(context, "aggregator", service_selector(context, epoch))
+    # A replacement of the aggregator changes only this selector.
+    return _service(context, "aggregator", context.selector("aggregator") | {names.ATTEMPT_LABEL: str(epoch)})
 
 
 def _service(context: JobContext, role: Role, selector: dict[str, str]) -> dict[str, Any]:
@@ -44,11 +45,6 @@ def _service(context: JobContext, role: Role, selector: dict[str, str]) -> dict[
             ],
         },
     }
-
-
-def service_selector(context: JobContext, epoch: int) -> dict[str, str]:
-    """Return the selector of the aggregator of `epoch`. A replacement changes only this in the Service."""
-    return context.selector("aggregator") | {names.ATTEMPT_LABEL: str(epoch)}
 
 
 def ports_of(context: JobContext, role: Role) -> dict[str, int]:

@@ -15,7 +15,6 @@ from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.protocol.launch_config import AggregatorLaunch, WorkerLaunch
 from backupsync_operator.controller.job_spec import InvalidSpec
 from backupsync_operator.render import budgets, claim, pod, secret, service
-from backupsync_operator.render.objects import service_selector
 
 AGGREGATOR = ReplicaId("aggregator", 0, 1)
 
@@ -33,7 +32,8 @@ def test_the_service_selects_only_the_current_aggregator_even_before_it_is_ready
 
 def test_a_new_epoch_changes_the_selector_alone():
     one, two = service(context_of(), 1), service(context_of(), 2)
-    assert one["spec"]["selector"] != two["spec"]["selector"] == service_selector(context_of(), 2)
+    of_second = context_of().selector("aggregator") | {names.ATTEMPT_LABEL: "2"}
+    assert one["spec"]["selector"] != two["spec"]["selector"] == of_second
     one["spec"]["selector"] = two["spec"]["selector"] = {}
     assert one == two
 

@@ -13,7 +13,6 @@ from backupsync.planner.lifecycle.state.descriptions import describe_exit, name_
 from backupsync.planner.lifecycle.state.plan_builder import PlanBuilder
 from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.planner.lifecycle.types.replica_messages import Fact, facts_in
-from backupsync.planner.lifecycle.types.status import MemberIntent
 from backupsync.reasons import Remark
 from backupsync.runtime.exit_codes import Exit
 from backupsync.spec import suggestions
@@ -52,21 +51,17 @@ def fail_if_too_few_gpus(draft: PlanBuilder) -> None:
     """Fail the job if too many ranks have found no usable GPU within `backoffLimit`."""
     aggregation = draft.spec.aggregation
     needed = draft.required_workers
-    lacking = sum(_is_out_of_retries(draft, m) for m in draft.status.members if not m.candidate)
+    limit = draft.spec.run_policy.backoff_limit
+    # A worker that runs now may have found one.
+    stopped = (m for m in draft.status.members if not m.candidate and not draft.is_running(m.id))
+    lacking = sum(draft.history(member.rank).gpu_failures > limit for member in stopped)
     if aggregation.total - lacking < needed:
-        limit = draft.spec.run_policy.backoff_limit
         message = (
             f"the job needs {needed} workers, but {lacking} of its {aggregation.total} found no usable GPU "
             f"in {limit + 1} attempts (spec.runPolicy.backoffLimit is {limit}). Most recently, "
             f"{draft.status.gpu_problem}"
         )
         draft.fail(reasons.GPU_UNUSABLE, message)
-
-
-def _is_out_of_retries(draft: PlanBuilder, member: MemberIntent) -> bool:
-    """Whether a rank has found no usable GPU within backoffLimit. One that runs now may have."""
-    failures = draft.history(member.rank).gpu_failures
-    return failures > draft.spec.run_policy.backoff_limit and not draft.is_running(member.id)
 
 
 def describe_missing_gpus(draft: PlanBuilder) -> str:

@@ -22,10 +22,7 @@ _CAUSE_LENGTH: Final = 300
 """What the status keeps of a failure's cause. It is enough for the cause and its remedy."""
 SMALLER_BATCH: Final = "lower spec.training.batchSize, raise spec.training.accumulate"
 SMALLER_SCRIPT_BATCH: Final = "lower the script's batch size"
-_MEMORY_ADVICE: Final = {
-    "aggregator": "",
-    "shard": MORE_SHARDS,
-}
+_MEMORY_ADVICE: Final = {"aggregator": "", "shard": MORE_SHARDS}
 """How other roles can use less memory. The aggregator cannot, as the batch size does not affect it."""
 SAVE_AND_EXIT: Final = "write a checkpoint and tell the workers to exit"
 
