@@ -169,7 +169,7 @@ class BreakEvenRecords:
     def misses_saving(self) -> bool:
         """Whether the job would replace slow workers, and so save time, if only its mode were Enforce."""
         job = self._ctx.job
-        if job.no_restart or job.paused or job.oversubscribed or self._state.breaker_blocks:
+        if job.why_no_action or job.paused or job.oversubscribed or self._state.breaker_blocks:
             return False
         return self._ctx.spec.mode is not StragglerMode.ENFORCE
 

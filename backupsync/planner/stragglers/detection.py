@@ -114,9 +114,9 @@ class WindowView(Struct, frozen=True, kw_only=True):
     """The comparison of all workers' step times in one metrics window."""
 
     measures: Mapping[int, Measurement]
-    known: int
+    measured_count: int
     """The number of warmed-up workers with a known speed, even if they are too few to compare."""
-    slow: int
+    slow_count: int
     """The number of slow workers, including those that were last seen slow and have no data now."""
     slack: bool
     """Whether the backup workers that can train cover for all slow workers."""
@@ -160,8 +160,8 @@ def measure_window(
             rank: _measure(measured[rank], limit, late_limit if has_slack else None)
             for rank, limit in limits.items()
         },
-        known=len(measured),
-        slow=slow_count,
+        measured_count=len(measured),
+        slow_count=slow_count,
         slack=has_slack,
         patience=spec.patience.with_slack if has_slack else spec.patience.without_slack,
         urgent_patience=spec.patience.without_slack,

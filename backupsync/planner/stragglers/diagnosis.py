@@ -109,7 +109,7 @@ def _diagnose_unmeasured(ctx: Context, reading: Reading, record: RankRecord | No
         verdict = base
     else:
         guard = "MinimumPeers"
-        others = ctx.window.known - 1
+        others = ctx.window.measured_count - 1
         peers = "1 other worker" if others == 1 else f"{others} other workers"
         text = (
             f"only {peers} can be compared with it, but stragglers.minimumPeers requires {spec.minimum_peers}"

@@ -89,9 +89,9 @@ def _job_guards(ctx: Context, history: StragglerHistory) -> Iterator[GuardRefusa
     job = ctx.job
     if ctx.spec.mode is StragglerMode.OBSERVE:
         yield _no_action("Observe", "because stragglers.mode is Observe rather than Enforce")
-    if job.no_restart:
+    if job.why_no_action:
         extent = "all workers would have to restart, and " if job.restarts_all else ""
-        yield _no_action("NoRestart", f"because {extent}{job.no_restart}")
+        yield _no_action("NoRestart", f"because {extent}{job.why_no_action}")
     if job.paused:
         yield _no_action("Paused", "because an annotation on the job pauses restarts and replacements")
     if job.progress_phase != "Training":
@@ -214,14 +214,14 @@ def has_many_slow_nodes(spec: StragglerSpec, job: JobView, slow_ranks: Collectio
 def _too_many_slow(spec: StragglerSpec, job: JobView, window: WindowView, history: StragglerHistory) -> str:
     total = job.workers + job.backups
     most = most_slow_workers(spec, job)
-    if window.slow <= most:
+    if window.slow_count <= most:
         return ""
     slow_ranks = {record.rank for record in history.ranks if record.streak} - window.measures.keys()
     slow_ranks |= {rank for rank, measure in window.measures.items() if measure.slow}
     if job.rule is StragglerRule.BREAK_EVEN and not has_many_slow_nodes(spec, job, slow_ranks):
         return ""
     return (
-        f"{window.slow} of {total} workers are slow at the same time (more than {most:g} counts as a "
+        f"{window.slow_count} of {total} workers are slow at the same time (more than {most:g} counts as a "
         "job-wide slowdown)"
     )
 
@@ -230,7 +230,7 @@ def _job_wide_slowdown(
     spec: StragglerSpec, samples: Samples, window: WindowView, history: StragglerHistory
 ) -> str:
     usual_seconds = history.baseline
-    if window.slow or not window.measures or history.baseline_windows < MIN_BASELINE_WINDOWS:
+    if window.slow_count or not window.measures or history.baseline_windows < MIN_BASELINE_WINDOWS:
         return ""
     if not _is_time(samples.iteration_p50) or samples.iteration_p50 <= spec.breaker.slowdown * usual_seconds:
         return ""
@@ -241,7 +241,7 @@ def _job_wide_slowdown(
 def _update_baseline(
     samples: Samples, window: WindowView, history: StragglerHistory, *, slowed: bool
 ) -> StragglerHistory:
-    if window.slow or not window.measures or not _is_time(samples.iteration_p50):
+    if window.slow_count or not window.measures or not _is_time(samples.iteration_p50):
         return history
     if slowed:
         windows = history.baseline_windows

@@ -71,7 +71,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     """Whether new workers fail before they can train, so that a restarted one might never return."""
     restarts_all: bool = False
     """Whether replacing one worker restarts all, as in a DDP job, which rules out restarts and surges."""
-    no_restart: str = ""
+    why_no_action: str = ""
     """Why no worker may be restarted or replaced; empty if nothing forbids it."""
     rule: StragglerRule = StragglerRule.THRESHOLD
     start_seconds: float = 0.0

@@ -181,10 +181,10 @@ class Executor:
 
         The result is 0 after a change and after the first try, so that another reconcile reports it at once.
         """
-        is_first_result = record.untried and (tried or bool(rejections))
+        is_first_result = record.awaits_first_try and (tried or bool(rejections))
         changed = rejections != backoff.rejections or is_first_result
         backoff.rejections = rejections
-        record.untried = record.untried and not is_first_result
+        record.awaits_first_try = record.awaits_first_try and not is_first_result
         if not rejections:
             backoff.rejected_tries = 0
             return 0.0 if changed else None

@@ -98,8 +98,8 @@ def _classify(base: Replica, container: Part, status: Part) -> Replica:
     ended = (container.get("state") or {}).get("terminated")
     pod_has_ended = status.get("phase") in ("Failed", "Succeeded")
     if ended is not None:
-        lingers = not pod_has_ended and _sidecars_running(base, status)
-        exited = _exited(structs.replace(base, lingers=lingers), ended, status)
+        has_running_sidecars = not pod_has_ended and _sidecars_running(base, status)
+        exited = _exited(structs.replace(base, has_running_sidecars=has_running_sidecars), ended, status)
         if unsuitable := pod_status.unsuitable_image(base.id.role, container):
             code = int(Exit.CONFIGURATION)
             return structs.replace(exited, exit=kind_of(code), exit_code=code, message=unsuitable)

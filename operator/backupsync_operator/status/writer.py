@@ -92,7 +92,7 @@ class JobRecord:
         self.backoff = CreationBackoff()
         self.surge_backoff = CreationBackoff()
         """The backoff of surge pods is separate, so that it delays no other pod."""
-        self.untried = self.base.get("observedGeneration") == generation_of(resource)
+        self.awaits_first_try = self.base.get("observedGeneration") == generation_of(resource)
         """Whether this process took over a reconciled job and has tried to create nothing yet, so that it
         cannot know whether the API server still rejects its objects.
         """
@@ -134,7 +134,7 @@ class JobRecord:
 
     def set_generation(self, generation: int) -> None:
         """Record a new generation and end the backoffs, since the edit may have fixed what was rejected."""
-        self.untried = self.untried and self.generation == 0
+        self.awaits_first_try = self.awaits_first_try and self.generation == 0
         self.generation = generation
         self.validated = frozenset()
         self.claim_retry_at = 0.0

@@ -98,8 +98,8 @@ def test_the_exit_code_determines_the_exit_kind(code, kind):
 def test_a_running_sidecar_does_not_hide_the_exit():
     replica = replica_of(pod(terminated(1), phase="Running"))
     assert replica.phase == "Exited"
-    assert replica.lingers
-    assert not replica_of(pod(terminated(1), phase="Failed")).lingers
+    assert replica.has_running_sidecars
+    assert not replica_of(pod(terminated(1), phase="Failed")).has_running_sidecars
 
 
 def test_a_native_sidecar_does_not_keep_the_pod_alive():
@@ -108,7 +108,7 @@ def test_a_native_sidecar_does_not_keep_the_pod_alive():
     pod_object["status"]["containerStatuses"] = [
         c for c in pod_object["status"]["containerStatuses"] if c["name"] == "worker"
     ]
-    assert not replica_of(pod_object).lingers
+    assert not replica_of(pod_object).has_running_sidecars
 
 
 @pytest.mark.parametrize("code", [1, 137])
@@ -438,7 +438,7 @@ def test_a_sidecar_that_never_started_is_named_and_keeps_the_pod():
     sidecar["state"] = {"waiting": {"reason": "ErrImagePull", "message": "no such image"}}
     assert replica_of(pod_object).broken_sidecars == ("sidecar sidecar: ImagePullBackOff: no such image",)
     own["state"] = terminated(1)
-    assert replica_of(pod_object).lingers
+    assert replica_of(pod_object).has_running_sidecars
 
 
 def initializing(*inits: dict[str, Any], phase: str = "Pending", **status: Any) -> Replica:

@@ -52,7 +52,9 @@ class World:
         self.removed: tuple[Replica, ...] = ()
         self.aggregator: Aggregator | None = None
         self.frozen: set[ReplicaId] = set()
-        self.silent = self.stop_requested = self.evicted = self.quota = self.pods = self.untried = False
+        self.silent = self.stop_requested = self.evicted = self.quota = self.pods = self.awaits_first_try = (
+            False
+        )
         self.held = ""
         self.durable: bool | None = None
         self.rejections: tuple[Rejection, ...] = ()
@@ -90,13 +92,13 @@ class World:
             gathers_files=self.gathers_files,
             aggregator=answer,
             stop_requested=self.stop_requested,
-            held=self.held,
+            why_queued=self.held,
             evicted=self.evicted,
             has_queue_quota=self.quota,
             uses_pods=self.pods,
             durable=self.durable,
             rejections=self.rejections,
-            untried=self.untried,
+            awaits_first_try=self.awaits_first_try,
             term=self.term,
             samples=self.samples,
             single_node=self.single_node,
@@ -133,7 +135,7 @@ class World:
                 )
             case Stop(replica=id_, keep_pod=True):
                 self.exit(id_, 75)
-                self.replicas[id_] = structs.replace(self.replicas[id_], lingers=False)
+                self.replicas[id_] = structs.replace(self.replicas[id_], has_running_sidecars=False)
             case Stop(replica=id_, force=force) if id_ in self.replicas:
                 assert force == self.replicas[id_].node_lost, "force deletion is only for lost nodes"
                 if force:

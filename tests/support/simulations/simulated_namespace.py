@@ -95,7 +95,7 @@ class Namespace:
         self.tracker = NamespaceTracker(cache, lambda: self.now, lambda key: None)
         for world in self.worlds.values():
             world.rejections = ()
-            world.untried = True
+            world.awaits_first_try = True
 
     def add(
         self,
@@ -121,7 +121,7 @@ class Namespace:
             worlds = list(self.worlds.values())
             for world in reversed(worlds) if youngest_first else worlds:
                 world.step()
-                world.untried = False
+                world.awaits_first_try = False
                 self._usage.append(self._pods)
             self._usage = self._usage[len(self._usage) - self.lag * len(worlds) :]
 

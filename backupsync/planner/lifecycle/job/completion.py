@@ -86,7 +86,7 @@ def clean_up(draft: PlanBuilder) -> None:
         notified = draft.dismissed or draft.aggregator is not None
         drain(draft, since=since, dismissed=notified, reason="the job has ended", timeout=timeout)
         for pod in draft.observed.replicas:
-            if draft.observed.uses_pods and pod.phase == "Exited" and pod.lingers:
+            if draft.observed.uses_pods and pod.phase == "Exited" and pod.has_running_sidecars:
                 draft.stop_sidecars(pod, "the job has ended and only sidecars are still running in the pod")
     if pod_policy == "All":
         remove_exited(draft, "cleanPodPolicy is All, which also deletes finished pods")

@@ -45,7 +45,7 @@ def _set_accepted(draft: PlanBuilder) -> None:
         return None  # keep it until a create succeeds or is rejected again
     if draft.observed.checkpoint_loss_cause and draft.status.begun and not draft.finished:
         return _warn_checkpoints_lost(draft, accepted)
-    place = f"; {draft.observed.place}" if draft.observed.place else ""
+    place = f"; {draft.observed.storage_message}" if draft.observed.storage_message else ""
     message = f"the manifest is valid and the job was accepted{place}"
     problems = list(ineffective_settings(draft))
     for problem in problems:
@@ -123,7 +123,7 @@ def _update_readiness(draft: PlanBuilder) -> ConditionValue | None:
     if draft.status.phase == "Succeeded":  # ends a `kubectl wait` for Ready
         return "True", reasons.FINISHED, "the job has succeeded"
     if draft.status.phase == "Suspended" and queued(draft):
-        return "False", reasons.QUEUED, draft.observed.held
+        return "False", reasons.QUEUED, draft.observed.why_queued
     if not draft.status.active:
         return "False", *_why_inactive(draft)
     ready = draft.kind.readiness(draft)
@@ -312,10 +312,12 @@ def _suspended(draft: PlanBuilder) -> ConditionValue:
     if draft.finished:
         return "False", reasons.FINISHED, ""
     if status.phase == "Suspended":
-        if any(replica.phase != "Exited" or replica.lingers for replica in draft.observed.replicas):
+        if any(
+            replica.phase != "Exited" or replica.has_running_sidecars for replica in draft.observed.replicas
+        ):
             return "False", reasons.SUSPENDING, "waiting for the last pods to terminate"
         if queued(draft):
-            return "True", reasons.QUEUED, draft.observed.held
+            return "True", reasons.QUEUED, draft.observed.why_queued
         if status.halt == "Stopped":
             return "True", reasons.STOPPED, f"the user stopped the job; {_describe_resumption(draft)}"
         cause = "spec.runPolicy.suspend is true" if status.halt == "Suspended" else "the job was suspended"

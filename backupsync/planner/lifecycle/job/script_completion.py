@@ -167,7 +167,7 @@ def _suspend(draft: PlanBuilder, workers: str) -> None:
         message = f"the script is stopped on {workers}, and runs again when the job resumes; {_RESULTS_KEPT}"
         draft.emit_event("Warning", reasons.SUSPENDED, f"the job is suspended: {message}")
     elif wanted == "Stopped" or draft.observed.evicted:
-        cause = "the user stopped the job" if wanted == "Stopped" else draft.observed.held
+        cause = "the user stopped the job" if wanted == "Stopped" else draft.observed.why_queued
         message = f"the script was stopped on {workers} after its training loop: {cause}"
         _fail(draft, reasons.SCRIPT_INTERRUPTED, message)
     elif not draft.status.suspend_refused:

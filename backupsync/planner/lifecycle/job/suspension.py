@@ -26,7 +26,7 @@ def requested_suspension(draft: PlanBuilder) -> Halt:
 
 def queued(draft: PlanBuilder) -> bool:
     """Whether Kueue holds the job back. One that would lose its progress runs until it is evicted."""
-    held = bool(draft.observed.held) and not draft.spec.run_policy.suspend
+    held = bool(draft.observed.why_queued) and not draft.spec.run_policy.suspend
     suspending = draft.status.phase == "Suspended" or draft.status.halting_since is not None
     return held and (draft.observed.evicted or suspending or draft.kind.suspension.allowed(draft))
 
@@ -146,14 +146,14 @@ def _start_suspending(draft: PlanBuilder) -> None:
         draft.note("the job has not been started")
         if queued(draft):
             _set_suspended(draft)
-            message = f"the job is waiting in the queue: {draft.observed.held}"
+            message = f"the job is waiting in the queue: {draft.observed.why_queued}"
             draft.emit_event("Normal", reasons.QUEUED, message)
         else:
             finish_suspending(draft, "it had not been started")
         return
     draft.update(halting_since=draft.now)
     if queued(draft):
-        why = draft.observed.held
+        why = draft.observed.why_queued
     elif draft.status.halt == "Stopped":
         why = "the user stopped the job"
     else:

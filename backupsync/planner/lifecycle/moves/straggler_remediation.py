@@ -53,21 +53,21 @@ def handle_stragglers(draft: PlanBuilder) -> None:
     """Detect slow workers, report them in events and conditions, and plan their restart or replacement."""
     if is_enforcing(draft):
         free_quota_for_replacements(draft)
-    no_restart = start_failures.why_no_replacement(draft) or why_default_only_observes(draft)
-    if (remedy := assess_stragglers(draft, no_restart=no_restart)) is not None:
+    why_no_action = start_failures.why_no_replacement(draft) or why_default_only_observes(draft)
+    if (remedy := assess_stragglers(draft, why_no_action=why_no_action)) is not None:
         _apply(draft, remedy)
     _requeue_for_timeout(draft)
 
 
 def assess_stragglers(
-    draft: PlanBuilder, *, restarts_all: bool = False, no_restart: str = ""
+    draft: PlanBuilder, *, restarts_all: bool = False, why_no_action: str = ""
 ) -> Remediation | None:
     """Run straggler detection, report its results, and return the remediation to apply, if any.
 
-    `restarts_all` is for a DDP job. `no_restart`, unless empty, says why the workers must not restart now.
+    `restarts_all` is for a DDP job. `why_no_action`, unless empty, says why the workers must not restart now.
     """
     samples = _samples(draft)
-    job = structs.replace(_job_view(draft, samples), restarts_all=restarts_all, no_restart=no_restart)
+    job = structs.replace(_job_view(draft, samples), restarts_all=restarts_all, why_no_action=why_no_action)
     history = draft.status.stragglers
     remediation = history.under_way
     if remediation is not None:

@@ -82,7 +82,7 @@ def measured_start(draft: PlanBuilder) -> float:
 
 def _advanced(draft: PlanBuilder, timer: StartTimer) -> StartTimer:
     attempts = sum(member.attempt for member in draft.status.members)
-    since = None if draft.observed.untried else timer.since
+    since = None if draft.observed.awaits_first_try else timer.since
     stopped = structs.replace(timer, since=None, iteration=None, pulling_seconds=0.0, is_pulling=False)
     if attempts == timer.timed_attempts or not _all_scheduled(draft):
         return stopped

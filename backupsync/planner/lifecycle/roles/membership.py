@@ -239,7 +239,7 @@ def prune_exited_pods(draft: PlanBuilder) -> None:
             continue
         if role_and_rank in kept or replica.id.rank >= ranks_by_role.get(replica.id.role, 1):
             draft.stop(replica, "only the latest exited pod of each rank is kept")
-        elif replica.lingers:
+        elif replica.has_running_sidecars:
             draft.stop_sidecars(replica, "it has been replaced and only sidecars still run in the pod")
         kept.add(role_and_rank)
 

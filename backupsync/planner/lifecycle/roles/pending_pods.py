@@ -217,7 +217,7 @@ def _seconds_to_begin_with_fewer(draft: PlanBuilder) -> float:
 
 def may_be_rejected(draft: PlanBuilder) -> bool:
     """Whether a pod is missing that the API server may have rejected before this operator started."""
-    return draft.observed.untried and any(id_ not in draft.replicas for id_ in draft.intended())
+    return draft.observed.awaits_first_try and any(id_ not in draft.replicas for id_ in draft.intended())
 
 
 def below_quorum(draft: PlanBuilder) -> bool:

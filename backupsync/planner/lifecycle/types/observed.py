@@ -44,7 +44,7 @@ class Replica(Struct, frozen=True, kw_only=True):
     """Whether the replica is already terminating, so that it need not be stopped again."""
     disruption: str = ""
     """The reason for an external termination, such as an eviction, a preemption or a node shutdown."""
-    lingers: bool = False
+    has_running_sidecars: bool = False
     """Whether the replica has exited, but sidecars keep its pod running."""
     ready: bool | None = None
     """Whether the pod passes its readiness probe; None if it has no probe."""
@@ -144,7 +144,7 @@ class Observed(Struct, frozen=True, kw_only=True):
     aggregator_overdue: bool = False
     """Whether `aggregator` is older than `overdue_seconds`. That alone causes no replacement."""
     stop_requested: bool = False
-    held: str = ""
+    why_queued: str = ""
     """Why the job's queue (Kueue) does not admit it; empty if the job may run."""
     evicted: bool = False
     """Whether Kueue has revoked the job's quota, so that it must stop even if it loses its progress."""
@@ -158,7 +158,7 @@ class Observed(Struct, frozen=True, kw_only=True):
     """Whether the checkpoints survive the loss of their writer; None leaves that to the spec."""
     shared_storage: bool = False
     """Whether the aggregator writes to storage that is known to be reachable from other nodes."""
-    place: str = ""
+    storage_message: str = ""
     """Where checkpoints are stored, in words for the condition `Accepted`."""
     checkpoint_loss_cause: str = ""
     """Why the checkpoints will be lost despite durable storage, as when their PVC is being deleted."""
@@ -181,7 +181,7 @@ class Observed(Struct, frozen=True, kw_only=True):
     shards_follow_workers: bool = False
     """Whether BackupSync places the shards, and no pod template, queue or gang scheduler does."""
     samples_interval: float = 0.0
-    untried: bool = False
+    awaits_first_try: bool = False
     """Whether a new operator has yet to try to create the objects, so that `rejections` says nothing."""
     key_id: str = ""
     """An ID of the authentication key that the operator derives for the job; empty in a local run."""

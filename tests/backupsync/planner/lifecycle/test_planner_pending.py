@@ -195,7 +195,7 @@ def test_a_new_backend_does_not_mistake_a_rejected_job_for_accepted(make_world):
     world.reconcile((0, 1, 2))
     since = world.status.pending_since
     assert since is not None
-    world.rejections, world.untried = (), True
+    world.rejections, world.awaits_first_try = (), True
     world.now += 50
     world.reconcile((0, 1, 2))
     assert world.condition("Accepted").reason == "TemplateRefused"

@@ -78,11 +78,11 @@ def test_a_crashed_pod_that_only_its_sidecars_keep_running_is_ended_and_kept_for
         world.boot()
         crashed = world.worker(0)
         world.exit(crashed, 1)
-        world.replicas[crashed] = structs.replace(world.replicas[crashed], lingers=True)
+        world.replicas[crashed] = structs.replace(world.replicas[crashed], has_running_sidecars=True)
         world.reconcile()
     assert world.status.active is (crashes == 1)
     world.settle()
-    assert not world.replicas[crashed].lingers
+    assert not world.replicas[crashed].has_running_sidecars
 
 
 def test_an_old_worker_that_exited_when_it_was_fenced_is_deleted_too(make_world, actions_of):
@@ -120,7 +120,7 @@ def test_clean_pod_policy_running_leaves_ended_pods_and_deletes_the_rest(make_wo
     world.exit(ReplicaId("worker", 0, 1), 0)
     lingering = ReplicaId("worker", 1, 1)
     world.exit(lingering, 0)
-    world.replicas[lingering] = structs.replace(world.replicas[lingering], lingers=True)
+    world.replicas[lingering] = structs.replace(world.replicas[lingering], has_running_sidecars=True)
     world.exit(world.epoch, 0)
     world.reconcile()
     assert sorted(id_.role for id_ in world.replicas) == ["aggregator", "worker"]
@@ -161,7 +161,7 @@ def test_a_pod_that_never_started_is_not_waited_for_at_the_end(make_world, actio
 def test_clean_pod_policy_none_leaves_even_sidecars(make_world):
     world = ended(make_world, "None")
     world.exit(world.epoch, 0)
-    world.replicas[world.epoch] = structs.replace(world.replicas[world.epoch], lingers=True)
+    world.replicas[world.epoch] = structs.replace(world.replicas[world.epoch], has_running_sidecars=True)
     world.now += 1000
     world.reconcile()
     assert len(world.replicas) == 3

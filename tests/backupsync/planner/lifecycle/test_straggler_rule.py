@@ -150,9 +150,9 @@ def test_a_start_that_the_operator_has_missed_is_not_timed():
     schedule(world)
     world.now += 120
     world.boot()
-    world.untried = True
+    world.awaits_first_try = True
     world.reconcile()
-    world.untried = False
+    world.awaits_first_try = False
     start_within(world, 0)
     assert world.status.start_timer.seconds == 0
 

@@ -324,7 +324,7 @@ def test_a_dry_run_reports_once():
         ({"paused": True}, "Paused"),
         ({"oversubscribed": True}, "CPUOversubscribed"),
         ({"iterations_left": 100}, "EndsSoon"),
-        ({"restarts_all": True, "no_restart": "it cannot resume"}, "NoRestart"),
+        ({"restarts_all": True, "why_no_action": "it cannot resume"}, "NoRestart"),
     ],
 )
 def test_the_guards_apply(scene, guard):
@@ -485,7 +485,7 @@ def test_a_change_to_the_thresholds_forgets_the_stragglers_that_they_cannot_see(
 
 
 @pytest.mark.parametrize(
-    "scene", [{"paused": True}, {"oversubscribed": True}, {"no_restart": "it cannot resume"}]
+    "scene", [{"paused": True}, {"oversubscribed": True}, {"why_no_action": "it cannot resume"}]
 )
 def test_observe_promises_nothing_that_enforce_would_refuse(scene):
     job = PricedJob(mode="Observe").slow_first(1)

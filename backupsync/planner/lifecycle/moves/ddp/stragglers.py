@@ -35,7 +35,7 @@ _ROOM_ON_THIS_NODE: Final = "room for one more worker; free some, or add a node"
 def replace_straggler(draft: PlanBuilder) -> None:
     """Run straggler detection for a DDP job, and begin, continue or cancel a slow worker's replacement."""
     blocked = why_default_only_observes(draft) or _why_not_now(draft)
-    remedy = assess_stragglers(draft, restarts_all=True, no_restart=blocked)
+    remedy = assess_stragglers(draft, restarts_all=True, why_no_action=blocked)
     if remedy is not None:
         _begin(draft, remedy)
     replacement = _current(draft)
