@@ -2,7 +2,7 @@
 
 `advance` follows the new pods of every role: it decides whether the job waits for them, lets them take over,
 or withdraws them. `POLICIES` has one row for each cause of a move. How a pod takes over, and where a move is
-stored, is left to the modules in `lifecycle/moves` and to `stragglers/surges.py`.
+stored, is left to `backupsync/planner/lifecycle/moves` and `backupsync/planner/stragglers/surges.py`.
 """
 
 import math
