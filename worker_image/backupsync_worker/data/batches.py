@@ -46,7 +46,7 @@ from backupsync_worker.data.readers import (
     length_of,
 )
 from backupsync_worker.data.short_batch import ShortBatch
-from backupsync_worker.data.streams.sharded_stream import ShardedStream
+from backupsync_worker.data.streams.data_shard_stream import ShardedStream
 from backupsync_worker.data.streams.stream_opening import open_stream
 from backupsync_worker.data.streams.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.streams.stream_reader import StreamReader

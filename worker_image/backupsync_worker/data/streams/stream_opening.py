@@ -14,7 +14,7 @@ from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard, wrong_split
 from backupsync_worker.data.streams import hugging_face
 from backupsync_worker.data.streams.data_shard_readers import ShardOpener, ShardReaders
-from backupsync_worker.data.streams.sharded_stream import APPROXIMATE_RESUME, ShardedStream
+from backupsync_worker.data.streams.data_shard_stream import APPROXIMATE_RESUME, ShardedStream
 from backupsync_worker.data.streams.stream_cache import BatchCache
 from backupsync_worker.data.streams.stream_progress import JobLink, StreamProgress
 from backupsync_worker.data.streams.stream_reader import StreamReader
