@@ -3,7 +3,7 @@
 import pytest
 
 from backupsync.errors import ProgramError
-from backupsync_worker.data.readers import ShardPosition
+from backupsync_worker.data.readers import DataShardPosition
 from backupsync_worker.training.forward_overlap import is_worth_overlapping
 from backupsync_worker.training.loss_weights import WeightValidator
 from backupsync_worker.training.overlap_check import next_check
@@ -51,19 +51,19 @@ def test_a_weight_of_zero_is_refused_only_if_the_first_32_are_all_zero():
 
 
 def test_a_replacement_begins_two_mini_batches_before_its_share_of_the_tickets():
-    assert ShardPosition(total=4).take(40) == (8, 9)
-    assert ShardPosition(total=4).take(5) == (0, 1)
+    assert DataShardPosition(total=4).take(40) == (8, 9)
+    assert DataShardPosition(total=4).take(5) == (0, 1)
 
 
 def test_a_sharded_stream_repeats_all_mini_batches_of_a_gradient_that_was_not_applied():
-    position = ShardPosition(total=8, unread=True)
+    position = DataShardPosition(total=8, unread=True)
     numbers = [position.take(0, continues=bool(batch))[0] for batch in range(8)]
     position.lost([0])
     assert [position.take(ticket)[0] for ticket in range(9)] == [*numbers, 8]
 
 
 def test_a_worker_can_repeat_the_mini_batches_of_its_four_newest_tickets():
-    position = ShardPosition(total=1, unread=True)
+    position = DataShardPosition(total=1, unread=True)
     for ticket in range(6):
         position.take(ticket)
     position.lost([1, 2])

@@ -67,15 +67,17 @@ class DataChecks:
         if has_loaders and source.stream is not None:
             self._loader_check.begin_stream(source.stream)
 
-    def after_read(self, number: int, epoch: int, part: Collated, shard: DataShard | None) -> None:
-        """Run the due checks on the first micro-batch of mini-batch `number`, counted within any `shard`."""
+    def after_read(self, number: int, epoch: int, part: Collated, data_shard: DataShard | None) -> None:
+        """Run the due checks on the first micro-batch of mini-batch `number`, counted in any `data_shard`."""
         source = self._source
         assert source is not None
-        index, shards = shard or (0, 1)
-        number_in_job = (number * shards + index) * source.local_rank.processes + source.local_rank.process
+        index, data_shards = data_shard or (0, 1)
+        number_in_job = (
+            number * data_shards + index
+        ) * source.local_rank.processes + source.local_rank.process
         if part.examples:  # otherwise it only pads the short mini-batch of several processes
             self.hash_batch(epoch, number_in_job % _NUMBERS, part.data)
-        if part.samples and shard == source.shard:  # a number does not say of which data shard
+        if part.samples and data_shard == source.data_shard:  # a number does not say of which data shard
             self._report_samples(source, part.samples)
         self._loader_check.after_read(epoch)
 
@@ -103,10 +105,10 @@ class DataChecks:
             if serial <= self._last_serial:
                 continue
             self._last_serial = serial
-            message = DataFingerprint("stream" if source.shard is None else "shard", digest, number)
+            message = DataFingerprint("stream" if source.data_shard is None else "shard", digest, number)
             self._send(message)
             # A shard with a state need not be restored exactly, so it may differ when it is read again.
-            must_repeat = source.shard is not None and not source.uses_state
+            must_repeat = source.data_shard is not None and not source.uses_state
             if must_repeat and (remark := self._own_reads.add("a worker", message)):
                 self._warn_once(remark.reason, remark.fact, remark.remedy)
 

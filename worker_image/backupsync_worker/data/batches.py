@@ -46,7 +46,7 @@ from backupsync_worker.data.readers import (
     length_of,
 )
 from backupsync_worker.data.short_batch import ShortBatch
-from backupsync_worker.data.streams.data_shard_stream import ShardedStream
+from backupsync_worker.data.streams.data_shard_stream import DataShardStream
 from backupsync_worker.data.streams.stream_opening import open_stream
 from backupsync_worker.data.streams.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.streams.stream_reader import StreamReader
@@ -164,7 +164,7 @@ class Batches:
         KEPT_GENERATORS.collect(dataset=dataset, collate=custom)
         self._wrong_split: reasons.Remark | None = None
         self._source = DataSource(dataset, None, None, local_rank, False, passes)
-        self.stream: StreamProgress | ShardedStream | None = None
+        self.stream: StreamProgress | DataShardStream | None = None
         self._read: Callable[[Any], Any]
         if self._length is None:
             link = JobLink(lambda message: send(self._with_seeds(message)), notice, progress, total)
@@ -230,8 +230,8 @@ class Batches:
             reading,
             is_other_dataset=is_other_dataset,
         )
-        shard = own if self.reads_own_shard else None
-        self._source = self._source._replace(stream=stream, shard=shard, uses_state=uses_state)
+        data_shard = own if self.reads_own_data_shard else None
+        self._source = self._source._replace(stream=stream, data_shard=data_shard, uses_state=uses_state)
         self._seeds = hash_changing_seeds(stream)  # before a read advances its generators
 
     def _with_seeds(self, message: StreamMessage) -> StreamMessage:
@@ -259,14 +259,14 @@ class Batches:
         return self._length
 
     @property
-    def reads_own_shard(self) -> bool:
+    def reads_own_data_shard(self) -> bool:
         """Whether the data is a sharded stream, of which this worker reads only a part."""
-        return isinstance(self.stream, ShardedStream)
+        return isinstance(self.stream, DataShardStream)
 
     @property
     def mobility(self) -> Mobility | None:
         """For a sharded stream, "movable" if this worker can take over data shards, or else why not."""
-        return self.stream.mobility if isinstance(self.stream, ShardedStream) else None
+        return self.stream.mobility if isinstance(self.stream, DataShardStream) else None
 
     @property
     def is_keyed(self) -> bool:
@@ -285,7 +285,7 @@ class Batches:
         if self._wrong_split is not None:
             self._refuse_split(self._wrong_split, job_has_trained=job_has_trained)
         self._has_begun = True
-        if may_have_changed and isinstance(self.stream, ShardedStream):
+        if may_have_changed and isinstance(self.stream, DataShardStream):
             self.stream.follow_changes()
         if may_have_changed:
             self._update_loaders()
@@ -376,7 +376,7 @@ class Batches:
         """
         key: _Key = ticket
         next_keys: Sequence[_Key] = next_tickets
-        if isinstance(self.stream, ShardedStream):
+        if isinstance(self.stream, DataShardStream):
             key, next_keys = self.stream.take(ticket, next_tickets, first)
         self._latest = key
         number = _number_of(key)
@@ -395,11 +395,11 @@ class Batches:
         if not collated:
             raise EndOfData("data" if self.stream is None else self.stream.ended())
         epoch = collated[0].stream_epoch if self._length is None else self._epoch_of(ticket)
-        if isinstance(self.stream, ShardedStream) and not self.stream.may_read(epoch):
+        if isinstance(self.stream, DataShardStream) and not self.stream.may_read(epoch):
             raise EndOfData("pass")
         if self._checks is not None:
-            shard = key.shard if isinstance(key, DataShardBatch) else None
-            self._checks.after_read(number, epoch, collated[0], shard)
+            data_shard = key.shard if isinstance(key, DataShardBatch) else None
+            self._checks.after_read(number, epoch, collated[0], data_shard)
         batches = [
             MicroBatch(to_device(data, self._device, self._loader.pin_memory), count, share, epoch)
             for data, count, share, _, _ in collated
@@ -525,7 +525,7 @@ class Batches:
 
     def lost(self, tickets: Iterable[int]) -> None:
         """Have a sharded stream repeat these mini-batches, whose gradients were not applied."""
-        if isinstance(self.stream, ShardedStream):
+        if isinstance(self.stream, DataShardStream):
             self.stream.lost(tickets)
 
     def close(self) -> None:
@@ -729,7 +729,7 @@ class Batches:
             return self._create_loaders()
         except ProgramError:
             # The whole stream may not be picklable, although its data shard is.
-            if not isinstance(self.stream, ShardedStream) or not self.stream.give_up_other_shards():
+            if not isinstance(self.stream, DataShardStream) or not self.stream.give_up_other_data_shards():
                 raise
         return self._create_loaders()
 

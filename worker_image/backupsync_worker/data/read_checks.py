@@ -19,7 +19,7 @@ class DataSource(NamedTuple):
     dataset: Any
     stream: Any
     """The stream or data shard that the worker reads; None for a map-style dataset."""
-    shard: DataShard | None
+    data_shard: DataShard | None
     """This worker's own data shard, if the stream is sharded."""
     local_rank: LocalRank
     uses_state: bool
@@ -32,8 +32,8 @@ class ReadChecks(Protocol):
     def open(self, source: DataSource, *, has_loaders: bool) -> None:
         """Start checking a newly opened dataset or stream."""
 
-    def after_read(self, number: int, epoch: int, part: Collated, shard: DataShard | None) -> None:
-        """Run the due checks on the first micro-batch of mini-batch `number`, counted within any `shard`."""
+    def after_read(self, number: int, epoch: int, part: Collated, data_shard: DataShard | None) -> None:
+        """Run the due checks on the first micro-batch of mini-batch `number`, counted in any `data_shard`."""
 
     def check_examples(
         self, reader: MapReader, task: ReadTwice, pool: LoaderPool | None, *, compares_workers: bool

@@ -257,7 +257,7 @@ def _remedy(dataset: Any) -> str:
     return ""
 
 
-def own_shard(dataset: Any, rank: int, total: int) -> Any:
+def own_data_shard(dataset: Any, rank: int, total: int) -> Any:
     """Return this worker's data shard of a stream, or None if every worker reads all of it.
 
     A stream that `split_dataset_by_node` has split with a world size of 1 counts as not sharded. Raises
@@ -267,20 +267,20 @@ def own_shard(dataset: Any, rank: int, total: int) -> Any:
         return dataset if split.world_size > 1 else None
     if not has_shard_method(dataset):
         return None
-    if (shard := dataset.shard(rank, total)) is None:
+    if (data_shard := dataset.shard(rank, total)) is None:
         raise ProgramError(
             f"dataset: shard({rank}, {total}) has returned None; return the stream of that data shard, which "
             "may be self"
         )
-    return shard
+    return data_shard
 
 
 def has_shard_method(dataset: Any) -> bool:
     """Whether a stream has `shard(rank, total)`."""
-    shard = getattr(dataset, "shard", None)
+    data_shard = getattr(dataset, "shard", None)
     # The `shard(num_shards, index)` of Hugging Face and TensorFlow divides by files, and there may be fewer
     # files than workers.
-    return callable(shard) and not {"num_shards", "index"} <= signature_of(shard).parameters.keys()
+    return callable(data_shard) and not {"num_shards", "index"} <= signature_of(data_shard).parameters.keys()
 
 
 def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
@@ -302,7 +302,7 @@ Reading = Literal["first", "again", "all"]
 "again": it takes the data shard over from an earlier worker. "all": it reads the whole stream."""
 
 
-class ShardPosition:
+class DataShardPosition:
     """Chooses the next mini-batch of a worker's own data shard, when the aggregator does not name it."""
 
     def __init__(self, total: int, *, unread: bool = False) -> None:

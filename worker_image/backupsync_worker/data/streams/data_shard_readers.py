@@ -22,40 +22,40 @@ from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 
-class ShardExchange(NamedTuple):
+class DataShardExchange(NamedTuple):
     """An `Exchange` with the reader of one data shard."""
 
-    shard: DataShard
+    data_shard: DataShard
     exchange: Exchange | CompareStart
 
 
 class KeepOnly(NamedTuple):
-    """Asks a worker's `ShardReaders` to close all data shards of the stream except `shards`."""
+    """Asks a worker's `DataShardReaders` to close all data shards of the stream except `data_shards`."""
 
-    shards: tuple[DataShard, ...]
+    data_shards: tuple[DataShard, ...]
 
 
 class TryRestore(NamedTuple):
     """Asks whether a new copy of a data shard, restored from `snapshot`, yields the original examples."""
 
-    shard: DataShard
+    data_shard: DataShard
     snapshot: Snapshot
 
 
 class TryTwice(NamedTuple):
     """Asks whether two new copies of a data shard begin with the same examples."""
 
-    shard: DataShard
+    data_shard: DataShard
 
 
-class OpenShard(NamedTuple):
+class OpenDataShard(NamedTuple):
     """A result of a dataset's `shard` method, and by name the unseeded random generators only it uses."""
 
     stream: Any
     generators: dict[str, Any]
 
 
-class ShardOpener:
+class DataShardOpener:
     """Opens any data shard of a stream exactly as the worker of that rank does when it starts.
 
     A method `shard` may draw random numbers, shuffle the dataset's files in place, or return parts that share
@@ -85,7 +85,7 @@ class ShardOpener:
         states = [pickle.dumps(generator) for generator in seeded if generator not in global_generators()]
         return [*map(fingerprint, (self._dataset, *variables)), *states]
 
-    def open(self, shard: DataShard) -> OpenShard:
+    def open(self, data_shard: DataShard) -> OpenDataShard:
         """Call `shard` on a new copy of the dataset, so that no other data shard shares its position."""
         with fork_rng():
             dataset = copy_of_stream(self._dataset, shares_kept_generators=False)
@@ -94,17 +94,17 @@ class ShardOpener:
             random.setstate(self._python_state)
             np.random.set_state(self._numpy_state)
             torch.set_rng_state(self._torch_state)
-            stream = dataset.shard(*shard)
+            stream = dataset.shard(*data_shard)
         names = self._generator_names
         generators = {
             names[path]: generator for path, generator, _ in find_generators({"": dataset}) if path in names
         }
         with KEPT_GENERATORS.including(generators):
             KEPT_GENERATORS.collect(shard=stream)
-        return OpenShard(stream, generators)
+        return OpenDataShard(stream, generators)
 
 
-class ShardReaders:
+class DataShardReaders:
     """The readers of a worker's data shards, each with its own position, which share one cache."""
 
     def __init__(
@@ -112,7 +112,7 @@ class ShardReaders:
         own: DataShard,
         stream: Any,
         create_reader: Callable[..., StreamReader],
-        opener: ShardOpener | None,
+        opener: DataShardOpener | None,
     ) -> None:
         """Start with `stream`, the worker's `own` data shard. Without an `opener`, no other can be read."""
         self.opener = opener
@@ -120,53 +120,55 @@ class ShardReaders:
         self._readers = {own: self._reader_of(own, stream)}
         self._generators: dict[DataShard, dict[str, Any]] = {own: {}}
 
-    def __call__(self, task: DataShardBatch | ShardExchange | KeepOnly | TryRestore | TryTwice) -> Any:
+    def __call__(self, task: DataShardBatch | DataShardExchange | KeepOnly | TryRestore | TryTwice) -> Any:
         """Pass a task to its data shard's reader, or handle `KeepOnly`, `TryRestore` or `TryTwice`."""
         if isinstance(task, KeepOnly):
-            return self._keep_only(task.shards)
+            return self._keep_only(task.data_shards)
         if isinstance(task, TryRestore):
             return self._try_exact_restore(task)
         if isinstance(task, TryTwice):
-            return self._repeats(task.shard)
-        shard, question = task
-        reader = self.reader(shard)
-        with KEPT_GENERATORS.including(self._generators[shard]):
+            return self._repeats(task.data_shard)
+        data_shard, question = task
+        reader = self.reader(data_shard)
+        with KEPT_GENERATORS.including(self._generators[data_shard]):
             return reader(question)
 
-    def reader(self, shard: DataShard) -> StreamReader:
+    def reader(self, data_shard: DataShard) -> StreamReader:
         """Return the reader of one shard of the iterable dataset, and open that shard if necessary."""
-        if shard not in self._readers:
+        if data_shard not in self._readers:
             assert self.opener is not None
-            stream, self._generators[shard] = self.opener.open(shard)
-            self._readers[shard] = self._reader_of(shard, stream)
-        return self._readers[shard]
+            stream, self._generators[data_shard] = self.opener.open(data_shard)
+            self._readers[data_shard] = self._reader_of(data_shard, stream)
+        return self._readers[data_shard]
 
-    def _reader_of(self, shard: DataShard, stream: Any) -> StreamReader:
-        return self._create_reader(stream, rank=shard.index, shards=shard.total)
+    def _reader_of(self, data_shard: DataShard, stream: Any) -> StreamReader:
+        return self._create_reader(stream, rank=data_shard.index, data_shards=data_shard.total)
 
-    def _keep_only(self, shards: tuple[DataShard, ...]) -> None:
-        for shard in self._readers.keys() - shards:
-            del self._readers[shard]
-            del self._generators[shard]
+    def _keep_only(self, data_shards: tuple[DataShard, ...]) -> None:
+        for data_shard in self._readers.keys() - data_shards:
+            del self._readers[data_shard]
+            del self._generators[data_shard]
 
-    def _repeats(self, shard: DataShard) -> bool:
+    def _repeats(self, data_shard: DataShard) -> bool:
         try:
-            first, second = (self._first_mini_batch(shard) for _ in range(2))
+            first, second = (self._first_mini_batch(data_shard) for _ in range(2))
         except Exception:  # the real read reports it
             return False
         return first == second
 
-    def _first_mini_batch(self, shard: DataShard) -> bytes:
+    def _first_mini_batch(self, data_shard: DataShard) -> bytes:
         assert self.opener is not None
-        stream, generators = self.opener.open(shard)
-        reader = self._create_reader(stream, rank=shard.index, shards=shard.total, cache=BatchCache())
+        stream, generators = self.opener.open(data_shard)
+        reader = self._create_reader(
+            stream, rank=data_shard.index, data_shards=data_shard.total, cache=BatchCache()
+        )
         with fork_rng(), KEPT_GENERATORS.including(generators):
             return example_bytes(reader(0))
 
     def _try_exact_restore(self, task: TryRestore) -> bool:
         assert self.opener is not None
-        stream, generators = self.opener.open(task.shard)
-        micro_batch_size = self.reader(task.shard).micro_batch_size
+        stream, generators = self.opener.open(task.data_shard)
+        micro_batch_size = self.reader(task.data_shard).micro_batch_size
         try:
             with fork_rng(), KEPT_GENERATORS.including(generators):
                 restore(stream, task.snapshot, micro_batch_size, must_be_exact=True)

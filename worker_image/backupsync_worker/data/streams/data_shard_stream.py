@@ -21,11 +21,11 @@ from backupsync.protocol.wire.messages import (
     StreamState,
 )
 from backupsync_worker.data.fingerprints import fingerprint
-from backupsync_worker.data.readers import ShardPosition
+from backupsync_worker.data.readers import DataShardPosition
 from backupsync_worker.data.streams.data_shard_readers import (
+    DataShardExchange,
+    DataShardReaders,
     KeepOnly,
-    ShardExchange,
-    ShardReaders,
     TryRestore,
     TryTwice,
 )
@@ -59,7 +59,7 @@ _NOT_REWOUND: Final = (
 )
 
 
-class ShardedStream:
+class DataShardStream:
     """Maps each of a worker's tickets to a position in a data shard.
 
     The aggregator normally names both. Where it does not, the worker reads its own data shard and counts the
@@ -70,9 +70,9 @@ class ShardedStream:
     def __init__(
         self,
         dataset: Any,
-        readers: ShardReaders,
+        readers: DataShardReaders,
         own: DataShard,
-        position: ShardPosition,
+        position: DataShardPosition,
         mobility: Mobility,
         submit: Callable[[Any], "Future[Any]"],
         link: JobLink,
@@ -102,7 +102,7 @@ class ShardedStream:
         """Whether this worker can take over other workers' data shards: "movable", or the reason why not."""
         return self._mobility
 
-    def give_up_other_shards(self, why: Mobility = "not-copyable") -> bool:
+    def give_up_other_data_shards(self, why: Mobility = "not-copyable") -> bool:
         """Read only the own data shard from now on, because of `why`. Return False if it already did."""
         if self._readers.opener is None:
             return False
@@ -117,18 +117,18 @@ class ShardedStream:
         worker was reading might not, so the two could yield different examples.
         """
         if self._readers.opener is not None and fingerprint(self._dataset) != self._fingerprint:
-            self.give_up_other_shards("not-repeatable")
+            self.give_up_other_data_shards("not-repeatable")
 
     def compare_start(self, saved: StreamStart) -> StartComparison | None:
         """Compare a data shard's first examples with those before; None if it cannot be opened."""
-        shard = saved.shard
+        data_shard = saved.shard
         if (
-            shard is None
+            data_shard is None
             or self._mobility == "samples"
-            or (shard != self._own and self._readers.opener is None)
+            or (data_shard != self._own and self._readers.opener is None)
         ):
             return None
-        return self._progress_of(shard).compare_start(saved)
+        return self._progress_of(data_shard).compare_start(saved)
 
     def continue_from(self, assign: Assign) -> None:
         """Prepare to read the mini-batches that the aggregator has just assigned, from any states it sent."""
@@ -140,10 +140,12 @@ class ShardedStream:
             return
         if self._reads.held is not None and self._readers.opener is not None:
             self._keep_only(self._reads.held)
-        if not all(self._submit(TryTwice(shard)).result() for shard in self._without_state(self._reads)):
+        if not all(
+            self._submit(TryTwice(data_shard)).result() for data_shard in self._without_state(self._reads)
+        ):
             self._link.notice(*_NO_SAVED_STATE)
         for ticket, state in self._reads.states.items():
-            self._progress_of(self._shard_for(self._reads.batches[ticket])).give(state)
+            self._progress_of(self._data_shard_for(self._reads.batches[ticket])).give(state)
         if self._reads.trial is not None and self._readers.opener is not None:
             self._try_state(self._reads.batches[assign.ticket], self._reads.trial)
 
@@ -154,8 +156,12 @@ class ShardedStream:
             return []
         with_state = {reads.batches[ticket].shard for ticket in reads.states}
         first_numbers = dict(sorted(reads.batches.values(), reverse=True))
-        new = (shard for shard in first_numbers if shard not in with_state and shard not in self._progress)
-        return [shard for shard in new if first_numbers[shard] > 0]
+        new = (
+            data_shard
+            for data_shard in first_numbers
+            if data_shard not in with_state and data_shard not in self._progress
+        )
+        return [data_shard for data_shard in new if first_numbers[data_shard] > 0]
 
     def _usable_reads(self, assign: Assign) -> DataShardReads | None:
         reads = assign.data_shards
@@ -164,14 +170,16 @@ class ShardedStream:
         are_own = all(batch.shard.index == self._own.index for batch in reads.batches.values())
         return reads if are_own or self._readers.opener is not None else None
 
-    def _shard_for(self, batch: DataShardBatch) -> DataShard:
+    def _data_shard_for(self, batch: DataShardBatch) -> DataShard:
         """Return the data shard that `batch` names, or the worker's own if it cannot open any other."""
         return self._own if self._readers.opener is None else batch.shard
 
     def _keep_only(self, held: tuple[DataShard, ...]) -> None:
         if held != self._held:
             self._held = held
-            self._progress = {shard: known for shard, known in self._progress.items() if shard in held}
+            self._progress = {
+                data_shard: known for data_shard, known in self._progress.items() if data_shard in held
+            }
             self._submit(KeepOnly(held)).result()
 
     def _try_state(self, batch: DataShardBatch, state: bytes) -> None:
@@ -213,7 +221,7 @@ class ShardedStream:
             return DataShardBatch(self._own, number), [DataShardBatch(self._own, following_number)]
         assigned = [reads.batches[other] for other in next_tickets if other in reads.batches]
         current, *following = (
-            batch._replace(shard=self._shard_for(batch))
+            batch._replace(shard=self._data_shard_for(batch))
             for batch in (reads.batches[ticket], *assigned, *reads.following)
         )
         self._current = current.shard
@@ -248,24 +256,24 @@ class ShardedStream:
         """Whether the job has begun this pass over its data shards, counted from 0."""
         return self._reads is None or self._reads.passes is None or epoch < self._reads.passes
 
-    def _progress_of(self, shard: DataShard) -> StreamProgress:
-        if shard not in self._progress:
-            self._progress[shard] = StreamProgress(
-                structs.replace(self._batching, rank=shard.index, shards=shard.total),
-                lambda exchange: self._submit(ShardExchange(shard, exchange)),
-                self._link._replace(send=lambda message: self._send(shard, message)),
+    def _progress_of(self, data_shard: DataShard) -> StreamProgress:
+        if data_shard not in self._progress:
+            self._progress[data_shard] = StreamProgress(
+                structs.replace(self._batching, rank=data_shard.index, shards=data_shard.total),
+                lambda exchange: self._submit(DataShardExchange(data_shard, exchange)),
+                self._link._replace(send=lambda message: self._send(data_shard, message)),
                 uses_state=self._uses_state,
             )
-        return self._progress[shard]
+        return self._progress[data_shard]
 
-    def _send(self, shard: DataShard, message: StreamMessage) -> None:
-        """Send the aggregator a message about `shard`, a part of the streamed dataset.
+    def _send(self, data_shard: DataShard, message: StreamMessage) -> None:
+        """Send the aggregator a message about `data_shard`, a part of the streamed dataset.
 
         Unless the aggregator assigns data shards and this worker can open others' too, a saved state is sent
         without naming its data shard, and `DataShardRestored` is not sent at all.
         """
         is_named = self._reads is not None and self._readers.opener is not None
         if isinstance(message, StreamState) and is_named:
-            self._link.send(structs.replace(message, shard=shard))
+            self._link.send(structs.replace(message, shard=data_shard))
         elif is_named or not isinstance(message, DataShardRestored):
             self._link.send(message)

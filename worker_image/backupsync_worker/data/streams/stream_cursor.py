@@ -195,13 +195,13 @@ class Cursor:
         return examples
 
 
-def _augmenting_generators(shard: Any) -> list[tuple[Any, str]]:
+def _augmenting_generators(data_shard: Any) -> list[tuple[Any, str]]:
     """Return a data shard's seeded generators for augmentation, with keys that are equal if they are."""
     reseeded = set(map(id, KEPT_GENERATORS.reseeded()))
     first_paths: dict[bytes, str] = {}
     return [
         (generator, first_paths.setdefault(state_digest(generator), path))
-        for path, generator, _ in find_generators({"": shard})
+        for path, generator, _ in find_generators({"": data_shard})
         if _AUGMENTATION_PATH.search(path.lower())
         and id(generator) not in reseeded
         and not isinstance(generator, random.SystemRandom)

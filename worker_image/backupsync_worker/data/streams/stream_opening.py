@@ -11,10 +11,16 @@ from backupsync import reasons
 from backupsync.protocol.wire.messages import DataShard, Mobility
 from backupsync.reasons import Remark
 from backupsync_worker.data.fingerprints import fingerprint
-from backupsync_worker.data.readers import Reading, ShardPosition, has_shard_method, own_shard, wrong_split
+from backupsync_worker.data.readers import (
+    DataShardPosition,
+    Reading,
+    has_shard_method,
+    own_data_shard,
+    wrong_split,
+)
 from backupsync_worker.data.streams import hugging_face
-from backupsync_worker.data.streams.data_shard_readers import ShardOpener, ShardReaders
-from backupsync_worker.data.streams.data_shard_stream import APPROXIMATE_RESUME, ShardedStream
+from backupsync_worker.data.streams.data_shard_readers import DataShardOpener, DataShardReaders
+from backupsync_worker.data.streams.data_shard_stream import APPROXIMATE_RESUME, DataShardStream
 from backupsync_worker.data.streams.stream_cache import BatchCache
 from backupsync_worker.data.streams.stream_progress import JobLink, StreamProgress
 from backupsync_worker.data.streams.stream_reader import StreamReader
@@ -35,9 +41,9 @@ class OpenStream(NamedTuple):
 
     stream: Any
     """The whole streamed dataset or, if it is sharded, the worker's own shard of it."""
-    read: StreamReader | ShardReaders
+    read: StreamReader | DataShardReaders
     """Returns the examples of a mini-batch. A loader process gets a copy of it."""
-    progress: StreamProgress | ShardedStream
+    progress: StreamProgress | DataShardStream
     uses_state: bool
     wrong_split: Remark | None = None
     """What is wrong with the way in which the stream is divided among the workers, if anything."""
@@ -67,30 +73,30 @@ def open_stream(
     opener = None
     if saves_state and has_shard_method(dataset) and not is_other_dataset:
         with suppress(Exception):  # copying can raise anything
-            opener = ShardOpener(dataset)
+            opener = DataShardOpener(dataset)
     whole = hugging_face.streams_in(dataset)  # first, as `shard` may change the dataset
     settings = _Settings.of(dataset) if has_shard_method(dataset) else None
-    shard = own_shard(dataset, *((0, 1) if reading == "all" else own))
-    KEPT_GENERATORS.collect(shard=shard)
-    if shard is None or reading == "all":
-        stream = dataset if shard is None else shard
+    data_shard = own_data_shard(dataset, *((0, 1) if reading == "all" else own))
+    KEPT_GENERATORS.collect(shard=data_shard)  # the keyword is part of the generators' seeds
+    if data_shard is None or reading == "all":
+        stream = dataset if data_shard is None else data_shard
         reader = create_reader(stream)
         progress = StreamProgress(reader.batching, submit, link, uses_state=reader.uses_state)
         return OpenStream(stream, reader, progress, reader.uses_state)
 
-    parts = hugging_face.streams_in(shard)
+    parts = hugging_face.streams_in(data_shard)
     create_reader = partial(create_reader, shares_order=hugging_face.shares_shuffle_buffer(whole, parts))
     problem = wrong_split(dataset, *own)
     if hugging_face.divides_skip_or_take(whole, parts):
         problem = _DIVIDED_COUNT
-    mobility = "other-dataset" if is_other_dataset else _mobility(dataset, shard, opener, settings)
-    readers = ShardReaders(own, shard, create_reader, opener if mobility == "movable" else None)
+    mobility = "other-dataset" if is_other_dataset else _mobility(dataset, data_shard, opener, settings)
+    readers = DataShardReaders(own, data_shard, create_reader, opener if mobility == "movable" else None)
     uses_state = readers.reader(own).uses_state
     if reading == "again" and not uses_state and mobility != "samples":
         link.notice(*APPROXIMATE_RESUME)
-    position = ShardPosition(own.total, unread=reading == "first")
-    sharded = ShardedStream(dataset, readers, own, position, mobility, submit, link)
-    return OpenStream(shard, readers, sharded, uses_state, problem)
+    position = DataShardPosition(own.total, unread=reading == "first")
+    data_shard_stream = DataShardStream(dataset, readers, own, position, mobility, submit, link)
+    return OpenStream(data_shard, readers, data_shard_stream, uses_state, problem)
 
 
 class _Settings(NamedTuple):
@@ -112,12 +118,14 @@ class _Settings(NamedTuple):
         )
 
 
-def _mobility(dataset: Any, shard: Any, opener: ShardOpener | None, before: _Settings | None) -> Mobility:
-    if shard is dataset:
+def _mobility(
+    dataset: Any, data_shard: Any, opener: DataShardOpener | None, before: _Settings | None
+) -> Mobility:
+    if data_shard is dataset:
         # If `shard` leaves the stream as it is, only their random numbers tell the data shards apart.
         samples = before is not None and before.are_those_of(dataset)
         return "samples" if samples else "not-independent"
-    if not has_state(shard):
+    if not has_state(data_shard):
         return "no-state"
     if opener is None:
         return "not-copyable"

@@ -28,7 +28,7 @@ from backupsync_worker.data.streams.stream_snapshots import Snapshot, UnusableSt
 
 StreamMessage = CatchingUp | DataShardBatchRead | DataShardRestored | StreamStart | StreamState
 
-_INEXACT_SHARD: Final = (
+_INEXACT_DATA_SHARD: Final = (
     reasons.SHARE_TAKEN_OVER,
     "a worker has restored a data shard of the stream from a state that leaves something out, such as a "
     "shuffle buffer, so some examples are repeated or skipped",
@@ -160,16 +160,16 @@ class StreamProgress:
 
     def _take(self, report: Report) -> None:
         index = self._batching.rank
-        shard = None if index is None else DataShard(index, self._batching.shards)
+        data_shard = None if index is None else DataShard(index, self._batching.shards)
         self._awaits_start = report.is_recording
         if report.start is not None:
-            self._link.send(StreamStart(report.start, shard, report.start_extent))
+            self._link.send(StreamStart(report.start, data_shard, report.start_extent))
         if report.snapshot is not None:
             self._link.send(StreamState(report.snapshot.end, report.snapshot.encode(), index is not None))
-        if report.was_exact is not None and shard is not None:
-            self._link.send(DataShardRestored(shard, report.was_exact))
+        if report.was_exact is not None and data_shard is not None:
+            self._link.send(DataShardRestored(data_shard, report.was_exact))
         if report.was_exact is False:
-            self._link.notice(*_INEXACT_SHARD)
+            self._link.notice(*_INEXACT_DATA_SHARD)
         if report.problem is not None:
             self.has_unusable_state = True
             self._warn(report.problem)

@@ -104,7 +104,7 @@ class StreamReader:
         drop_last: bool = False,
         rank: int | None = None,
         steps: int = 1,
-        shards: int = 1,
+        data_shards: int = 1,
         saves_state: bool = False,
         micro_batch_size: int | None = None,
         has_own_collate: bool = False,
@@ -113,7 +113,7 @@ class StreamReader:
     ) -> None:
         """Read `dataset` in batches of `batch_size`, which covers all `steps` local optimizer steps.
 
-        If `dataset` is one of `shards` data shards, `rank` is its index. Their readers may share a `cache`.
+        If `dataset` is one of `data_shards` parts, `rank` is its index. Their readers may share a `cache`.
         With `saves_state`, the dataset's `state_dict` is saved and restored. With `has_own_collate`, the
         examples are copied, as the user's `collate` may modify them. `shares_order` means that the data
         shards pick their examples from one order, which none may leave.
@@ -122,7 +122,9 @@ class StreamReader:
         self.micro_batch_size = micro_batch_size or batch_size
         self._has_own_collate = has_own_collate
         unit = batch_size // steps if drop_last else 1
-        self.batching = StreamBatching(seed, batch_size, unit, rank, shards, epoch_changes_examples(dataset))
+        self.batching = StreamBatching(
+            seed, batch_size, unit, rank, data_shards, epoch_changes_examples(dataset)
+        )
         self.uses_state = saves_state and has_state(dataset)
         self._dataset = dataset
         self._has_one_position = starts_where_it_stopped(dataset)
@@ -233,9 +235,9 @@ class StreamReader:
 
     def _has_missed(self, snapshot: Snapshot) -> bool:
         """Whether `snapshot` is ahead of this reader, as another worker has read its data shard further."""
-        is_shard = self.batching.rank is not None
+        is_data_shard = self.batching.rank is not None
         return (
-            is_shard
+            is_data_shard
             and self.uses_state
             and self._cursor is not None
             and self._cursor.number < snapshot.number

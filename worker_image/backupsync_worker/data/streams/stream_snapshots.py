@@ -25,7 +25,7 @@ MAX_HASH_SECONDS: Final = 0.1
 """The time after which a worker stops hashing the examples that follow a snapshot of a stream, once it has
 `MIN_CHECKED_EXAMPLES`. Fewer examples are thus checked if they are large, so that hashing takes under 1 % of
 a worker's time."""
-_ALL_SHARDS_BYTES: Final = 16 << 20
+_ALL_DATA_SHARDS_BYTES: Final = 16 << 20
 """The size limit for the saved states of all data shards of a stream together. Every checkpoint holds them
 all."""
 _HEADER_BYTES: Final = 1024
@@ -155,7 +155,7 @@ def _state_of(cursor: Cursor) -> bytes:
         data = encode_state(state)
     except Exception as error:  # also from a tensor that has no plain bytes
         raise UnusableStateError(f"it cannot be encoded: {error}") from error
-    limit = min(MAX_STREAM_STATE_BYTES, _ALL_SHARDS_BYTES // cursor.batching.shards) - _HEADER_BYTES
+    limit = min(MAX_STREAM_STATE_BYTES, _ALL_DATA_SHARDS_BYTES // cursor.batching.shards) - _HEADER_BYTES
     limit -= 2 * len(cursor.seeds.states) * _RANDOM_STATE_BYTES
     if len(data) > limit:
         raise UnusableStateError(f"it has {len(data):,} bytes, and the limit is {limit:,}")

@@ -15,10 +15,10 @@ from backupsync_worker.tensors.seeding import stream_seed
 class WebDatasetSeeds:
     """Seeds the shuffles and the resampling of one pass, in the same way in every process."""
 
-    def __init__(self, seed: int, epoch: int, shard: int | None) -> None:
+    def __init__(self, seed: int, epoch: int, data_shard: int | None) -> None:
         self._seed = seed
         self._epoch = epoch
-        self._shard = shard or 0
+        self._data_shard = data_shard or 0
         self._count = 0
 
     @contextmanager
@@ -36,9 +36,9 @@ class WebDatasetSeeds:
         if function == "webdataset.filters:_shuffle" and creator.f_locals.get("seed") is None:
             return self._next_seed(0)  # data shards may divide the shuffled order
         if function == "webdataset.shardlists:ResampledShards.__iter__":
-            return None if creator.f_locals["self"].deterministic else self._next_seed(self._shard)
+            return None if creator.f_locals["self"].deterministic else self._next_seed(self._data_shard)
         return None
 
-    def _next_seed(self, shard: int) -> int:
+    def _next_seed(self, data_shard: int) -> int:
         self._count += 1
-        return stream_seed(self._seed, "webdataset", self._epoch, shard, self._count)
+        return stream_seed(self._seed, "webdataset", self._epoch, data_shard, self._count)
