@@ -3,7 +3,7 @@
 import pytest
 
 from backupsync.errors import ProgramError
-from backupsync_worker.data.readers import DataShardPosition
+from backupsync_worker.data.streams.data_shard_stream import DataShardPosition
 from backupsync_worker.training.forward_overlap import is_worth_overlapping
 from backupsync_worker.training.loss_weights import WeightValidator
 from backupsync_worker.training.overlap_check import next_check

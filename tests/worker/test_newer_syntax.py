@@ -8,8 +8,8 @@ import pytest
 
 from backupsync.spec import ProgramSpec
 from backupsync_worker.data.module_settings import settings_for
-from backupsync_worker.data.readers import has_shard_method
 from backupsync_worker.data.streams.stream_cursor import _parameters_of
+from backupsync_worker.data.streams.stream_opening import has_shard_method
 from backupsync_worker.ddp.hooks import _reads_argument
 from backupsync_worker.program import _check_arguments
 

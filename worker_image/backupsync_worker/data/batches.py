@@ -39,7 +39,6 @@ from backupsync_worker.data.readers import (
     BlocksQuestion,
     MapReader,
     MicroBatchTask,
-    Reading,
     ReadTwice,
     Task,
     has_own_getitems,
@@ -47,7 +46,7 @@ from backupsync_worker.data.readers import (
 )
 from backupsync_worker.data.short_batch import ShortBatch
 from backupsync_worker.data.streams.data_shard_stream import DataShardStream
-from backupsync_worker.data.streams.stream_opening import open_stream
+from backupsync_worker.data.streams.stream_opening import Reading, open_stream
 from backupsync_worker.data.streams.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.streams.stream_reader import StreamReader
 from backupsync_worker.data.streams.stream_start import OTHER_START_OR_RANDOM, hash_changing_seeds

@@ -1,23 +1,19 @@
-"""Reads examples from map-style datasets by index, and tracks a worker's shard of a stream."""
+"""Reads examples from map-style datasets by index."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from torch.utils.data import DataLoader, StackDataset, Subset
 
-from backupsync import reasons
 from backupsync.errors import ProgramError
-from backupsync.reasons import Remark
-from backupsync.runtime.signatures import signature_of
 from backupsync_worker.data.dataloader_advice import dataloader_advice
 from backupsync_worker.data.dataset_copy import read_copy
 from backupsync_worker.data.example_copies import isolate
 from backupsync_worker.data.fingerprints import fingerprint
-from backupsync_worker.data.streams.hugging_face import node_split
 from backupsync_worker.tensors.generator_states import generator_state
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything, seeded_read
@@ -28,12 +24,6 @@ by one loader process."""
 UNREADABLE_INDEX: Final = "backupsync_index"
 """The name of the attribute that is set on an exception from the dataset, and holds the index of the example
 that raised it."""
-_TICKETS_AHEAD: Final = 2
-"""How many mini-batches a worker has been assigned but not yet trained on: its current one and the next. A
-replacement goes back by this many when it estimates its predecessor's position in a data shard."""
-_REMEMBERED_TICKETS: Final = 4
-"""For how many of its latest gradients a worker remembers the mini-batches of its data shard, so that it can
-read them again if those gradients are not applied."""
 
 
 class Task(NamedTuple):
@@ -255,103 +245,3 @@ def _remedy(dataset: Any) -> str:
     if isinstance(dataset, Mapping) and dataset:
         return f"; return one of its parts ({', '.join(map(str, list(dataset)[:5]))}), or a list of examples"
     return ""
-
-
-def own_data_shard(dataset: Any, rank: int, total: int) -> Any:
-    """Return this worker's data shard of a stream, or None if every worker reads all of it.
-
-    A stream that `split_dataset_by_node` has split with a world size of 1 counts as not sharded. Raises
-    ProgramError if the method `shard` returns nothing.
-    """
-    if (split := node_split(dataset)) is not None:
-        return dataset if split.world_size > 1 else None
-    if not has_shard_method(dataset):
-        return None
-    if (data_shard := dataset.shard(rank, total)) is None:
-        raise ProgramError(
-            f"dataset: shard({rank}, {total}) has returned None; return the stream of that data shard, which "
-            "may be self"
-        )
-    return data_shard
-
-
-def has_shard_method(dataset: Any) -> bool:
-    """Whether a stream has `shard(rank, total)`."""
-    data_shard = getattr(dataset, "shard", None)
-    # The `shard(num_shards, index)` of Hugging Face and TensorFlow divides by files, and there may be fewer
-    # files than workers.
-    return callable(data_shard) and not {"num_shards", "index"} <= signature_of(data_shard).parameters.keys()
-
-
-def wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
-    """Return the problem if `split_dataset_by_node` has split for another rank or world size above 1."""
-    split = node_split(dataset)
-    if split is None or split.world_size == 1 or split == (rank, total):
-        return None
-    return Remark(
-        reasons.WRONG_DATA,
-        f"the stream was split with rank={split.rank} and world_size={split.world_size}, but this is worker "
-        f"{rank} of {total}, including backup workers, so examples are repeated or never read",
-        "remove split_dataset_by_node, or call it in a method shard(self, rank, total) of the dataset, as "
-        "docs/advanced/streams.md shows",
-    )
-
-
-Reading = Literal["first", "again", "all"]
-"""How a worker reads a sharded stream. "first": it reads its data shard, which no worker has read before.
-"again": it takes the data shard over from an earlier worker. "all": it reads the whole stream."""
-
-
-class DataShardPosition:
-    """Chooses the next mini-batch of a worker's own data shard, when the aggregator does not name it."""
-
-    def __init__(self, total: int, *, unread: bool = False) -> None:
-        """`unread` means that no worker had the data shard before, so reading starts at its beginning."""
-        self.has_begun = False
-        self._total = total
-        self._next: int | None = 0 if unread else None
-        self._repeats: list[int] = []
-        self._numbers_of_ticket: dict[int, list[int]] = {}
-
-    @property
-    def is_estimated(self) -> bool:
-        """Whether an earlier worker's position is unknown, and the first read must estimate it."""
-        return self._next is None
-
-    @property
-    def next_number(self) -> int:
-        """The index, within the data shard, of the mini-batch that the worker reads next."""
-        return self._repeats[0] if self._repeats else self._next or 0
-
-    def continue_at(self, number: int) -> None:
-        """Move to mini-batch `number` of the data shard, the first that the job has not trained on."""
-        self._next = number
-        self._repeats = []
-        self._numbers_of_ticket = {}
-
-    def take(self, ticket: int, *, continues: bool = False) -> tuple[int, int]:
-        """Return the index in the data shard of the mini-batch for `ticket`, and that of the next one.
-
-        `continues` means that the gradient accumulates several mini-batches, and this is not its first.
-        """
-        self.has_begun = True
-        if self._next is None:
-            # A replacement can only estimate its predecessor's position.
-            self._next = max(0, ticket // self._total - _TICKETS_AHEAD)
-        if self._repeats:
-            number = self._repeats.pop(0)
-        else:
-            number = self._next
-            self._next += 1
-        if continues:
-            self._numbers_of_ticket.setdefault(ticket, []).append(number)
-        else:
-            earlier = list(self._numbers_of_ticket.items())[-(_REMEMBERED_TICKETS - 1) :]
-            self._numbers_of_ticket = dict(earlier)
-            self._numbers_of_ticket[ticket] = [number]
-        return number, self.next_number
-
-    def lost(self, tickets: Iterable[int]) -> None:
-        """Queue the mini-batches of these tickets to be read again, as their gradients were not applied."""
-        for ticket in tickets:
-            self._repeats += self._numbers_of_ticket.pop(ticket, ())

@@ -39,8 +39,9 @@ from backupsync_worker.checks.dataloader_seeding_and_checks import shared_loader
 from backupsync_worker.connection.membership import Membership, ModelInfo, RestartRequired
 from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.length_groups import Lengths, LengthsOf, digest_of, read_lengths
-from backupsync_worker.data.readers import UNREADABLE_INDEX, Reading
+from backupsync_worker.data.readers import UNREADABLE_INDEX
 from backupsync_worker.data.short_batch import UNRELATED_TO_SIZE, ShortBatch
+from backupsync_worker.data.streams.stream_opening import Reading
 from backupsync_worker.data.streams.stream_progress import StreamMessage
 from backupsync_worker.data.streams.stream_reader import ENDLESS
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer

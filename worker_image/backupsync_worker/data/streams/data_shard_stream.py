@@ -21,7 +21,6 @@ from backupsync.protocol.wire.messages import (
     StreamState,
 )
 from backupsync_worker.data.fingerprints import fingerprint
-from backupsync_worker.data.readers import DataShardPosition
 from backupsync_worker.data.streams.data_shard_readers import (
     DataShardExchange,
     DataShardReaders,
@@ -32,6 +31,12 @@ from backupsync_worker.data.streams.data_shard_readers import (
 from backupsync_worker.data.streams.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.streams.stream_reader import StartComparison
 
+_TICKETS_AHEAD: Final = 2
+"""How many mini-batches a worker has been assigned but not yet trained on: its current one and the next. A
+replacement goes back by this many when it estimates its predecessor's position in a data shard."""
+_REMEMBERED_TICKETS: Final = 4
+"""For how many of its latest gradients a worker remembers the mini-batches of its data shard, so that it can
+read them again if those gradients are not applied."""
 _STATE_REMEDY: Final = (
     "if every example matters, give the data shard state_dict() and load_state_dict(), or remove the "
     "dataset's shard() method"
@@ -57,6 +62,61 @@ _NOT_REWOUND: Final = (
     "examples that were trained on since then are skipped",
     _STATE_REMEDY,
 )
+
+
+class DataShardPosition:
+    """Chooses the next mini-batch of a worker's own data shard, when the aggregator does not name it."""
+
+    def __init__(self, total: int, *, unread: bool = False) -> None:
+        """`unread` means that no worker had the data shard before, so reading starts at its beginning."""
+        self.has_begun = False
+        self._total = total
+        self._next: int | None = 0 if unread else None
+        self._repeats: list[int] = []
+        self._numbers_of_ticket: dict[int, list[int]] = {}
+
+    @property
+    def is_estimated(self) -> bool:
+        """Whether an earlier worker's position is unknown, and the first read must estimate it."""
+        return self._next is None
+
+    @property
+    def next_number(self) -> int:
+        """The index, within the data shard, of the mini-batch that the worker reads next."""
+        return self._repeats[0] if self._repeats else self._next or 0
+
+    def continue_at(self, number: int) -> None:
+        """Move to mini-batch `number` of the data shard, the first that the job has not trained on."""
+        self._next = number
+        self._repeats = []
+        self._numbers_of_ticket = {}
+
+    def take(self, ticket: int, *, continues: bool = False) -> tuple[int, int]:
+        """Return the index in the data shard of the mini-batch for `ticket`, and that of the next one.
+
+        `continues` means that the gradient accumulates several mini-batches, and this is not its first.
+        """
+        self.has_begun = True
+        if self._next is None:
+            # A replacement can only estimate its predecessor's position.
+            self._next = max(0, ticket // self._total - _TICKETS_AHEAD)
+        if self._repeats:
+            number = self._repeats.pop(0)
+        else:
+            number = self._next
+            self._next += 1
+        if continues:
+            self._numbers_of_ticket.setdefault(ticket, []).append(number)
+        else:
+            earlier = list(self._numbers_of_ticket.items())[-(_REMEMBERED_TICKETS - 1) :]
+            self._numbers_of_ticket = dict(earlier)
+            self._numbers_of_ticket[ticket] = [number]
+        return number, self.next_number
+
+    def lost(self, tickets: Iterable[int]) -> None:
+        """Queue the mini-batches of these tickets to be read again, as their gradients were not applied."""
+        for ticket in tickets:
+            self._repeats += self._numbers_of_ticket.pop(ticket, ())
 
 
 class DataShardStream:

@@ -5,28 +5,31 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from types import NoneType
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Literal, NamedTuple, Self
 
 from backupsync import reasons
+from backupsync.errors import ProgramError
 from backupsync.protocol.wire.messages import DataShard, Mobility
 from backupsync.reasons import Remark
+from backupsync.runtime.signatures import signature_of
 from backupsync_worker.data.fingerprints import fingerprint
-from backupsync_worker.data.readers import (
-    DataShardPosition,
-    Reading,
-    has_shard_method,
-    own_data_shard,
-    wrong_split,
-)
 from backupsync_worker.data.streams import hugging_face
 from backupsync_worker.data.streams.data_shard_readers import DataShardOpener, DataShardReaders
-from backupsync_worker.data.streams.data_shard_stream import APPROXIMATE_RESUME, DataShardStream
+from backupsync_worker.data.streams.data_shard_stream import (
+    APPROXIMATE_RESUME,
+    DataShardPosition,
+    DataShardStream,
+)
 from backupsync_worker.data.streams.stream_cache import BatchCache
 from backupsync_worker.data.streams.stream_progress import JobLink, StreamProgress
 from backupsync_worker.data.streams.stream_reader import StreamReader
 from backupsync_worker.data.streams.stream_snapshots import has_state
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.references import GENERATORS, attributes_of
+
+Reading = Literal["first", "again", "all"]
+"""How a worker reads a sharded stream. "first": it reads its data shard, which no worker has read before.
+"again": it takes the data shard over from an earlier worker. "all": it reads the whole stream."""
 
 _DIVIDED_COUNT: Final = Remark(
     reasons.WRONG_DATA,
@@ -76,7 +79,7 @@ def open_stream(
             opener = DataShardOpener(dataset)
     whole = hugging_face.streams_in(dataset)  # first, as `shard` may change the dataset
     settings = _Settings.of(dataset) if has_shard_method(dataset) else None
-    data_shard = own_data_shard(dataset, *((0, 1) if reading == "all" else own))
+    data_shard = _own_data_shard(dataset, *((0, 1) if reading == "all" else own))
     KEPT_GENERATORS.collect(shard=data_shard)  # the keyword is part of the generators' seeds
     if data_shard is None or reading == "all":
         stream = dataset if data_shard is None else data_shard
@@ -86,7 +89,7 @@ def open_stream(
 
     parts = hugging_face.streams_in(data_shard)
     create_reader = partial(create_reader, shares_order=hugging_face.shares_shuffle_buffer(whole, parts))
-    problem = wrong_split(dataset, *own)
+    problem = _wrong_split(dataset, *own)
     if hugging_face.divides_skip_or_take(whole, parts):
         problem = _DIVIDED_COUNT
     mobility = "other-dataset" if is_other_dataset else _mobility(dataset, data_shard, opener, settings)
@@ -97,6 +100,46 @@ def open_stream(
     position = DataShardPosition(own.total, unread=reading == "first")
     data_shard_stream = DataShardStream(dataset, readers, own, position, mobility, submit, link)
     return OpenStream(data_shard, readers, data_shard_stream, uses_state, problem)
+
+
+def _own_data_shard(dataset: Any, rank: int, total: int) -> Any:
+    """Return this worker's data shard of a stream, or None if every worker reads all of it.
+
+    A stream that `split_dataset_by_node` has split with a world size of 1 counts as not sharded. Raises
+    ProgramError if the method `shard` returns nothing.
+    """
+    if (split := hugging_face.node_split(dataset)) is not None:
+        return dataset if split.world_size > 1 else None
+    if not has_shard_method(dataset):
+        return None
+    if (data_shard := dataset.shard(rank, total)) is None:
+        raise ProgramError(
+            f"dataset: shard({rank}, {total}) has returned None; return the stream of that data shard, which "
+            "may be self"
+        )
+    return data_shard
+
+
+def has_shard_method(dataset: Any) -> bool:
+    """Whether a stream has `shard(rank, total)`."""
+    data_shard = getattr(dataset, "shard", None)
+    # The `shard(num_shards, index)` of Hugging Face and TensorFlow divides by files, and there may be fewer
+    # files than workers.
+    return callable(data_shard) and not {"num_shards", "index"} <= signature_of(data_shard).parameters.keys()
+
+
+def _wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
+    """Return the problem if `split_dataset_by_node` has split for another rank or world size above 1."""
+    split = hugging_face.node_split(dataset)
+    if split is None or split.world_size == 1 or split == (rank, total):
+        return None
+    return Remark(
+        reasons.WRONG_DATA,
+        f"the stream was split with rank={split.rank} and world_size={split.world_size}, but this is worker "
+        f"{rank} of {total}, including backup workers, so examples are repeated or never read",
+        "remove split_dataset_by_node, or call it in a method shard(self, rank, total) of the dataset, as "
+        "docs/advanced/streams.md shows",
+    )
 
 
 class _Settings(NamedTuple):
