@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from backupsync.spec.training import LoaderSpec
 from backupsync.trace import Gradient
-from backupsync_worker.data import batches as batches_module
+from backupsync_worker.data import prefetching
 from backupsync_worker.data.batches import Batches
 from backupsync_worker.tensors.device import pinned
 
@@ -85,7 +85,7 @@ def test_the_next_mini_batch_is_collated_and_pinned_in_the_background(monkeypatc
             prefetched.set()
         return pinned(*arguments)
 
-    monkeypatch.setattr(batches_module, "pinned", record)
+    monkeypatch.setattr(prefetching, "pinned", record)
     with Batches(data, 4, 0, loader=LoaderSpec(workers=1), pin_for=GPU) as batches:
         batches.get(0, [5])
         assert prefetched.wait(120)

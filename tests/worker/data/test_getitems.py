@@ -43,7 +43,7 @@ class InlinePool:
 
 @pytest.fixture(autouse=True)
 def inline_pool(monkeypatch):
-    monkeypatch.setattr("backupsync_worker.data.batches.LoaderPool", InlinePool)
+    monkeypatch.setattr("backupsync_worker.data.prefetching.LoaderPool", InlinePool)
 
 
 class Rows(Dataset):

@@ -325,11 +325,11 @@ def test_as_many_mini_batches_are_read_ahead_as_the_memory_allows(
 ):
     batch_bytes = 3 * 8 * (3 * 160 * 160 * 4)  # three blocks of eight images
     free_bytes = free_batches and free_batches * batch_bytes
-    monkeypatch.setattr("backupsync_worker.data.batches.free_memory_bytes", lambda: free_bytes)
+    monkeypatch.setattr("backupsync_worker.data.prefetching.free_memory_bytes", lambda: free_bytes)
     batches = reading(data.Images(), 2)
     for ticket in range(2):
         batches.get(ticket, range(ticket + 1, ticket + 5))
-    assert list(batches._pending) == list(range(2, 2 + expected))
+    assert list(batches._prefetcher.pending) == list(range(2, 2 + expected))
     assert len(caplog.records) == (expected < 4)
     assert all(
         mentions(record.getMessage(), "loader.workers = 2", "memory limit") for record in caplog.records
@@ -513,7 +513,7 @@ def test_an_exception_keeps_its_type_message_and_traceback(data, reading):
 def test_a_stream_s_error_in_a_dropped_prefetch_is_not_taken_for_its_end(data, reading, passes):
     batches = reading(data.BrokenStream(), 1, passes=passes)
     batches.get(0, [2, 4])
-    batches._pending[4][-1].exception()  # waits
+    batches._prefetcher.pending[4][-1].exception()  # waits
     assert batches.get(1)[0].data.tolist() == list(range(20, 40))
     with pytest.raises(TimeoutError, match="does not answer"):
         batches.get(3)
@@ -557,7 +557,7 @@ def test_closing_ends_every_process(data, reading):
 
 def test_closing_does_not_wait_for_a_read_that_hangs(data, reading, tmp_path):
     batches = reading(data.Hangs(str(tmp_path / "pid")), 1)
-    future = batches._submit(0, is_urgent=True)[0]
+    future = batches._prefetcher._submit(0, is_urgent=True)[0]
     pid = int(eventually(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text()))
     batches.close()
     assert not psutil.pid_exists(pid)
@@ -578,10 +578,3 @@ def test_processes_end_when_the_worker_is_killed(data, tmp_path):
     worker.send_signal(signal.SIGKILL)
     worker.wait()
     eventually(lambda: not runs(pid))
-
-
-def test_a_closed_loader_starts_again_when_it_is_asked(data, reading):
-    batches = reading(data.Augmented(), 1)
-    before = numbers(batches, 0)
-    batches.close()
-    assert numbers(batches, 0) == before

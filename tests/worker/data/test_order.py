@@ -117,7 +117,7 @@ class InlinePool:
 
 
 def test_a_mini_batch_that_was_prefetched_in_another_order_is_read_again(monkeypatch):
-    monkeypatch.setattr("backupsync_worker.data.batches.LoaderPool", InlinePool)
+    monkeypatch.setattr("backupsync_worker.data.prefetching.LoaderPool", InlinePool)
     batches = Batches(range(100), 4, 0, loader=LoaderSpec(workers=1))
     batches.set_order("keyed")
     batches.get(0, [1])

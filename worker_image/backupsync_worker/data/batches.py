@@ -9,10 +9,9 @@ total)` method is divided into data shards, and the job says which mini-batch of
 """
 
 import functools
-import logging
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from itertools import chain, starmap
@@ -26,12 +25,13 @@ from backupsync import reasons
 from backupsync.errors import ProgramError
 from backupsync.protocol.batch_ranges import BatchRange, ExampleRanges, LengthGrouping, OrderKind, batch_index
 from backupsync.protocol.wire.messages import DataShard, DataShardBatch, Ending, Mobility, StreamStart
-from backupsync.runtime.cgroup import free_memory_bytes
+from backupsync.reasons import Notice
 from backupsync.spec.training import LoaderSpec
-from backupsync_worker.data.collate import Collate, Collated, Collator, is_default_extended
+from backupsync_worker.data.collate import Collate, Collated, Collator
 from backupsync_worker.data.length_groups import Lengths
-from backupsync_worker.data.loader_pool import LoaderDied, LoaderPool, UnpicklableResult
+from backupsync_worker.data.loader_pool import LoaderDied
 from backupsync_worker.data.order import EpochOrder
+from backupsync_worker.data.prefetching import BatchKey, Prefetcher, number_of
 from backupsync_worker.data.read_checks import COMPARED_EXAMPLES, DataSource, ReadChecks
 from backupsync_worker.data.readers import (
     BLOCK,
@@ -52,7 +52,7 @@ from backupsync_worker.data.streams.stream_reader import StreamReader
 from backupsync_worker.data.streams.stream_start import OTHER_START_OR_RANDOM, hash_changing_seeds
 from backupsync_worker.data.worker_info import explain_missing_worker_info
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
-from backupsync_worker.tensors.device import pinned, to_device
+from backupsync_worker.tensors.device import to_device
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng
 
@@ -71,14 +71,6 @@ example independently of the others. The test costs one read."""
 _TRIALS: Final = 3
 """How many groups of examples a worker may try, to test whether a dataset's `__getitems__` treats each
 example independently. There are several, since a group may have an unreadable example."""
-_MEMORY_PER_PREFETCHED: Final = 4
-"""The free memory that each prefetched mini-batch needs, as a multiple of its size. A loader process holds it
-three times for a moment: as examples, collated, and in shared memory. The rest is left for training."""
-
-_Key = int | DataShardBatch
-"""Identifies a mini-batch: its number in the data, or in one of a stream's data shards."""
-
-_log = logging.getLogger(__name__)
 
 
 class EndOfData(Exception):  # noqa: N818 -- a state, not a fault
@@ -126,7 +118,7 @@ class Batches:
         total: int = 1,
         passes: int = 1,
         progress: Callable[[], None] = lambda: None,
-        notice: Callable[[reasons.Reason, str, str], None] = lambda *_: None,
+        notice: Notice = lambda *_: None,
         reading: Reading = "again",
         steps: int = 1,
         local_rank: LocalRank = SINGLE_PROCESS,
@@ -159,79 +151,75 @@ class Batches:
         self._device = device or torch.device("cpu")
         custom = None if collate is default_collate else collate
         self._collator = Collator(custom, seed, micro_batches, self._step_size, local_rank)
-        self._length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
+        self.length = None if isinstance(dataset, IterableDataset) else length_of(dataset)
         KEPT_GENERATORS.collect(dataset=dataset, collate=custom)
         self._wrong_split: reasons.Remark | None = None
-        self._source = DataSource(dataset, None, None, local_rank, False, passes)
+        self._source = DataSource(dataset, local_rank)
         self.stream: StreamProgress | DataShardStream | None = None
         self._read: Callable[[Any], Any]
-        if self._length is None:
+        if self.length is None:
             link = JobLink(lambda message: send(self._with_seeds(message)), notice, progress, total)
             own = DataShard(rank, total)
-            self._open_stream(link, own, reading, is_other_dataset=is_other_dataset)
+            self._open_stream(link, own, reading, passes, is_other_dataset=is_other_dataset)
         elif not self.batches_per_epoch:
             raise ProgramError(
-                f"spec.training.batchSize = {self._step_size}: the dataset has only {self._length} "
+                f"spec.training.batchSize = {self._step_size}: the dataset has only {self.length} "
                 "examples, and loader.dropLast drops incomplete mini-batches; lower batchSize"
             )
         else:
             self._read = MapReader(dataset, seed, isolates=custom is not None and self._loader.workers > 0)
-        self._loaders_collate = custom is not None or self._length is None or not is_default_extended()
-        """Whether the loader processes also collate. Otherwise they only read the examples."""
-        self._pending: dict[_Key, list[Future[Any]]] = {}
         # Start now: it takes seconds, and an unpicklable dataset should be reported early.
-        self._pool = self._start_pool() if self._loader.workers else None
-        self._pin_for = pin_for if pin_for and pin_for.type == "cuda" and self._loader.pin_memory else None
-        self._pinning = ThreadPoolExecutor(1, thread_name_prefix="backupsync-pin-memory")
-        self._tasks_per_batch = 1
-        self._was_short_of_memory = False
+        self._prefetcher = self._start_prefetcher(pin_for) if self._loader.workers else None
         self._ranges: Mapping[int, ExampleRanges] = {}
         self._epoch = 0
         """The latest pass over the dataset for which a mini-batch was requested, counted from 0."""
-        self._latest: _Key = 0
+        self._latest: BatchKey = 0
         """The mini-batch that was requested last."""
         self._is_first = reading == "first"
-        self._checks_examples = True
-        """Whether the one-time check that reads a few examples twice has yet to run."""
+        self._is_example_check_due = True
         self._compares_workers = self._is_first and total * local_rank.processes > 1
         self._has_begun = False
         self._has_read = False
-        self._may_need_whole = self._length is not None and has_own_getitems(dataset)
+        self._may_need_whole = self.length is not None and has_own_getitems(dataset)
         self._in_blocks: bool | None = None if self._may_need_whole else True
         """Whether examples are read in slices of `BLOCK` examples, each with its own random seed, rather than
         by passing whole micro-batches to the dataset's `__getitems__`. None until a trial read has decided
         that."""
         self._unreadable: set[int] = set()
         """The tickets that could not be read since the last successful read."""
-        self._order = EpochOrder(self._length or 0, seed)
+        self._order = EpochOrder(self.length or 0, seed)
         self._lengths = lengths
         self._grouping: LengthGrouping | None = None
 
     def _open_stream(
-        self, link: JobLink, own: DataShard, reading: Reading, *, is_other_dataset: bool
+        self, link: JobLink, own: DataShard, reading: Reading, passes: int, *, is_other_dataset: bool
     ) -> None:
         create_reader = functools.partial(
             StreamReader,
             seed=self._collator.seed,
             batch_size=self._batch_size,
-            passes=self._source.passes,
+            passes=passes,
             drop_last=self._loader.drop_last,
             steps=self._batch_size // self._step_size,
             micro_batch_size=self._micro_batch_size,
             has_own_collate=self._collator.collate is not None,
         )
         stream, self._read, self.stream, uses_state, self._wrong_split = open_stream(
-            self._dataset,
-            create_reader,
-            self._ask_reader,
-            link,
-            own,
-            reading,
-            is_other_dataset=is_other_dataset,
+            self._dataset, create_reader, self._submit, link, own, reading, is_other_dataset=is_other_dataset
         )
         data_shard = own if self.reads_own_data_shard else None
         self._source = self._source._replace(stream=stream, data_shard=data_shard, uses_state=uses_state)
         self._seeds = hash_changing_seeds(stream)  # before a read advances its generators
+
+    def _start_prefetcher(self, pin_for: torch.device | None) -> Prefetcher:
+        start = functools.partial(Prefetcher, self._read, self._collator, self._tasks, self._loader, pin_for)
+        try:
+            return start()
+        except ProgramError:
+            # The whole stream may not be picklable, although its data shard is.
+            if not isinstance(self.stream, DataShardStream) or not self.stream.give_up_other_data_shards():
+                raise
+        return start()
 
     def _with_seeds(self, message: StreamMessage) -> StreamMessage:
         return structs.replace(message, seeds=self._seeds) if isinstance(message, StreamStart) else message
@@ -248,14 +236,9 @@ class Batches:
     @property
     def batches_per_epoch(self) -> int | None:
         """The mini-batches per epoch, with those of a gradient's local steps as one; None for a stream."""
-        if self._length is None:
+        if self.length is None:
             return None
-        return -(-self._used_examples(self._length) // self._batch_size)
-
-    @property
-    def length(self) -> int | None:
-        """The number of examples in the dataset; None for a stream."""
-        return self._length
+        return -(-self._used_examples(self.length) // self._batch_size)
 
     @property
     def reads_own_data_shard(self) -> bool:
@@ -270,7 +253,7 @@ class Batches:
     @property
     def is_keyed(self) -> bool:
         """Whether shuffling computes indices on demand (`KeyedPermutation`), without a full list."""
-        return self._length is not None and self._order.is_keyed
+        return self.length is not None and self._order.is_keyed
 
     def begin(self, *, job_has_trained: bool, may_have_changed: bool = False) -> None:
         """Start the checks of the dataset before the first mini-batch is read; later calls do nothing.
@@ -281,22 +264,19 @@ class Batches:
         """
         if self._has_begun:
             return
-        if self._wrong_split is not None:
-            self._refuse_split(self._wrong_split, job_has_trained=job_has_trained)
+        if (problem := self._wrong_split) is not None:
+            if not job_has_trained:
+                raise ProgramError(f"dataset: {problem.fact}; {problem.remedy}")
+            self._warn_once(problem.reason, problem.fact, problem.remedy)  # the job fails with a checkpoint
         self._has_begun = True
-        if may_have_changed and isinstance(self.stream, DataShardStream):
-            self.stream.follow_changes()
         if may_have_changed:
+            if isinstance(self.stream, DataShardStream):
+                self.stream.follow_changes()
             self._update_loaders()
-        if may_have_changed and job_has_trained:  # the other workers have read it before the change
-            self._compares_workers = False
+            if job_has_trained:  # the other workers have read it before the change
+                self._compares_workers = False
         if self._checks is not None:
-            self._checks.open(self._source, has_loaders=self._pool is not None)
-
-    def _refuse_split(self, problem: reasons.Remark, *, job_has_trained: bool) -> None:
-        if not job_has_trained:
-            raise ProgramError(f"dataset: {problem.fact}; {problem.remedy}")
-        self._warn_once(problem.reason, problem.fact, problem.remedy)  # the job then fails with a checkpoint
+            self._checks.open(self._source, has_loaders=self._prefetcher is not None)
 
     def set_order(self, kind: OrderKind, grouping: LengthGrouping | None = None) -> None:
         """Set how a map-style dataset is shuffled, and whether it is grouped by length.
@@ -311,7 +291,8 @@ class Batches:
         if grouping is not None:
             assert self._lengths is not None
             self._order.group_by(self._lengths, grouping)
-        self._drop(list(self._pending))
+        if self._prefetcher is not None:
+            self._prefetcher.drop(self._prefetcher.pending)
 
     def greatest_length(self, ticket: int) -> float | None:
         """Return the length of the mini-batch's longest example, or None without `groupByLength`."""
@@ -319,8 +300,9 @@ class Batches:
 
     def set_ranges(self, ranges: Mapping[int, ExampleRanges]) -> None:
         """Make these tickets read the given ranges of the shuffled order, and all others their usual ones."""
-        tickets = [key for key in self._pending if isinstance(key, int)]
-        self._drop([ticket for ticket in tickets if ranges.get(ticket) != self._ranges.get(ticket)])
+        if self._prefetcher is not None:
+            tickets = (key for key in self._prefetcher.pending if isinstance(key, int))
+            self._prefetcher.drop(key for key in tickets if ranges.get(key) != self._ranges.get(key))
         self._ranges = ranges
 
     def _used_examples(self, length: int) -> int:
@@ -328,7 +310,7 @@ class Batches:
 
     def indices(self, ticket: int) -> list[int]:
         """Return the dataset indices of the mini-batch with index `ticket` (map-style datasets only)."""
-        assert self._length is not None
+        assert self.length is not None
         if ticket in self._ranges:
             return self._order.indices_in(self._ranges[ticket])
         epoch, places = self._locate(ticket)
@@ -336,31 +318,31 @@ class Batches:
 
     def position_of(self, ticket: int, index: int | None) -> int | None:
         """Return where in the shuffled order of all epochs a mini-batch has `dataset[index]`, if it has."""
-        assert self._length is not None
+        assert self.length is not None
         if index is None:
             return None
         epoch, places = self._locate(ticket)
-        usual = ((epoch * self._length + places.start, epoch * self._length + places.stop),)
+        usual = ((epoch * self.length + places.start, epoch * self.length + places.stop),)
         positions = chain.from_iterable(starmap(range, self._ranges.get(ticket, usual)))
         return dict(zip(self.indices(ticket), positions, strict=True)).get(index)
 
     def _epoch_of(self, ticket: int) -> int:
         """Return the epoch of the first example in the mini-batch with index `ticket`."""
-        assert self._length is not None
+        assert self.length is not None
         if ranges := self._ranges.get(ticket):
             start, _ = ranges[0]
-            return start // self._length
+            return start // self.length
         epoch, _ = self._locate(ticket)
         return epoch
 
     def _locate(self, ticket: int) -> tuple[int, slice]:
         """Return the epoch of the mini-batch with index `ticket`, and its slice of that epoch's shuffle."""
         assert self.batches_per_epoch is not None
-        assert self._length is not None
+        assert self.length is not None
         full_size = self._batch_size
         start, size = BatchRange.of(ticket, full_size) if self._balanced else (ticket * full_size, full_size)
         epoch, first = divmod(start, self.batches_per_epoch * full_size)
-        used = self._used_examples(self._length)
+        used = self._used_examples(self.length)
         if first >= used:  # the range was cut for a longer dataset, but only a stream can end
             first = max(0, used - size)
         return epoch, slice(first, min(first + size, used))
@@ -373,12 +355,12 @@ class Batches:
         If one gradient covers several mini-batches and this is a later one, `first` is the index of the
         first. Raises EndOfData at the end of a stream, and whatever the dataset raises.
         """
-        key: _Key = ticket
-        next_keys: Sequence[_Key] = next_tickets
+        key: BatchKey = ticket
+        next_keys: Sequence[BatchKey] = next_tickets
         if isinstance(self.stream, DataShardStream):
             key, next_keys = self.stream.take(ticket, next_tickets, first)
         self._latest = key
-        number = _number_of(key)
+        number = number_of(key)
         try:
             with fork_rng():
                 # The first checks must not wait for many reads, nor fail by one that crashes its process.
@@ -393,7 +375,7 @@ class Batches:
             self.stream.reached(ticket if first is None else first)
         if not collated:
             raise EndOfData("data" if self.stream is None else self.stream.ended())
-        epoch = collated[0].stream_epoch if self._length is None else self._epoch_of(ticket)
+        epoch = collated[0].stream_epoch if self.length is None else self._epoch_of(ticket)
         if isinstance(self.stream, DataShardStream) and not self.stream.may_read(epoch):
             raise EndOfData("pass")
         if self._checks is not None:
@@ -403,8 +385,8 @@ class Batches:
             MicroBatch(to_device(data, self._device, self._loader.pin_memory), count, share, epoch)
             for data, count, share, _, _ in collated
         ]
-        if not self._has_read and self._pool is not None:
-            self._prefetch(next_keys)
+        if not self._has_read and self._prefetcher is not None:
+            self._prefetcher.prefetch(next_keys)
         self._has_read = True
         self._unreadable.clear()
         return batches
@@ -415,14 +397,13 @@ class Batches:
         Returns whether a loader process gets other values than the worker. A replacement of the worker checks
         only examples of that one, so that an example that crashes a worker cannot crash its replacements too.
         """
-        if self._checks is None or not self._checks_examples or not isinstance(self._read, MapReader):
+        if self._checks is None or not self._is_example_check_due or not isinstance(self._read, MapReader):
             return False
-        self._checks_examples = False
+        self._is_example_check_due = False
         indices = self._sample(0, COMPARED_EXAMPLES) if self._is_first else self.indices(ticket)
         task = ReadTwice(ticket, tuple(indices[:COMPARED_EXAMPLES]))
-        return self._checks.check_examples(
-            self._read, task, self._pool, compares_workers=self._compares_workers
-        )
+        pool = None if self._prefetcher is None else self._prefetcher.pool
+        return self._checks.check_examples(self._read, task, pool, compares_workers=self._compares_workers)
 
     def _read_in_worker(self, cause: str) -> None:
         """Stop the loader processes for good, because they do not have the dataset as the worker has it."""
@@ -435,8 +416,8 @@ class Batches:
             "spec.training.loader.workers to 0",
         )
 
-    def _wait_for(self, key: _Key, next_keys: Sequence[_Key]) -> list[Collated]:
-        number = _number_of(key)
+    def _wait_for(self, key: BatchKey, next_keys: Sequence[BatchKey]) -> list[Collated]:
+        number = number_of(key)
         while True:
             with nullcontext() if self.stream is None else self.stream.reading(number):
                 collated = self._collated(key, next_keys)
@@ -446,18 +427,18 @@ class Batches:
             if self.stream is not None:
                 self.stream.not_reached(number)
 
-    def _ask_reader(self, task: Any) -> "Future[Any]":
-        if self._pool is not None:
-            return self._pool.submit(task)
+    def _submit(self, task: Any) -> "Future[Any]":
+        if self._prefetcher is not None:
+            return self._prefetcher.pool.submit(task)
         answer: Future[Any] = Future()
         answer.set_result(self._read(task))
         return answer
 
     def read_again_if_short(self) -> ShortBatch | None:
         """Read the last mini-batch again if it is an epoch's short one, to test its size as the cause."""
-        number = _number_of(self._latest)
+        number = number_of(self._latest)
         is_reduced = self._balanced and BatchRange.of(number, self._batch_size).size < self._batch_size
-        is_full = self._length is not None and len(self.indices(number)) % self._step_size == 0
+        is_full = self.length is not None and len(self.indices(number)) % self._step_size == 0
         if self._loader.drop_last or is_reduced or is_full:
             return None
         try:
@@ -478,18 +459,16 @@ class Batches:
             is_whole_epoch=self.batches_per_epoch == 1,
         )
 
-    def _read_for_collate(self, key: _Key) -> list[Any]:
+    def _read_for_collate(self, key: BatchKey) -> list[Any]:
         """Return the uncollated examples, or their indices if `__getitems__` must get whole micro-batches."""
         if not self._in_blocks:
-            return self.indices(_number_of(key))
+            return self.indices(number_of(key))
         return [example for task in self._tasks(key) for example in self._read_block(task)]
 
     def _read_block(self, task: Any) -> Any:
-        while True:
-            block = self._read(task) if self._pool is None else self._pool.submit(task).result()
-            if block is not None:
-                return block
+        while (block := self._submit(task).result()) is None:
             self._progress()
+        return block
 
     def _collate_part(self, number: int, examples: list[Any]) -> Any:
         with fork_rng():
@@ -504,7 +483,7 @@ class Batches:
         Returns False for a stream. It also does if other mini-batches would fail too, as in an outage of the
         storage, so that the worker backs off instead of using up the data.
         """
-        if isinstance(error, _FATAL) or self._length is None:
+        if isinstance(error, _FATAL) or self.length is None:
             return False
         self._unreadable.add(ticket)
         has_worked = self._has_read or job_has_trained
@@ -529,10 +508,9 @@ class Batches:
 
     def close(self) -> None:
         """Stop the loader processes."""
-        if self._pool is not None:
-            self._pool.close()
-        self._pool = None
-        self._drop(list(self._pending))
+        if self._prefetcher is not None:
+            self._prefetcher.close()
+        self._prefetcher = None
 
     def __enter__(self) -> "Batches":
         return self
@@ -540,20 +518,22 @@ class Batches:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _collated(self, key: _Key, next_keys: Sequence[_Key]) -> list[Collated] | None:
+    def _collated(self, key: BatchKey, next_keys: Sequence[BatchKey]) -> list[Collated] | None:
         """Read and collate the mini-batch `key`, and return its micro-batches.
 
         The result is [] if a stream has ended. None means that the call must be repeated: a stream has not
         been read up to the mini-batch yet, or the loader processes could not pickle their result.
         """
-        number = _number_of(key)
+        number = number_of(key)
         if self.batches_per_epoch is not None:
             epoch, _ = self._locate(batch_index(number) if number in self._ranges else number)
             self._start_epoch(epoch)
         if self._in_blocks is None:
             self._in_blocks = self._read_block(self._blocks_question(number))
         try:
-            return self._read_and_collate(key, next_keys)
+            if self._prefetcher is not None:
+                return self._prefetcher.get(key, next_keys)
+            return self._collator(number, [self._read(task) for task in self._tasks(key)])
         except Exception as error:
             is_from_example = getattr(error, UNREADABLE_INDEX, None) is not None
             if not (self._may_need_whole and self._in_blocks) or is_from_example:
@@ -568,29 +548,13 @@ class Batches:
 
     def _sample(self, number: int, count: int) -> list[int]:
         """Return up to `count` random dataset indices. `number` is the seed, so all workers get the same."""
-        assert self._length is not None
-        return random.Random(number).sample(range(self._length), min(self._length, count))
+        assert self.length is not None
+        return random.Random(number).sample(range(self.length), min(self.length, count))
 
-    def _read_and_collate(self, key: _Key, next_keys: Sequence[_Key]) -> list[Collated] | None:
-        number = _number_of(key)
-        if not self._loader.workers:
-            return self._collator(number, [self._read(task) for task in self._tasks(key)])
-        self._drop([other for other in self._pending if other != key and other not in next_keys])
-        futures = self._pending.pop(key, None) or self._submit(key, is_urgent=True)
-        self._prefetch(next_keys)
-        if not self._loaders_collate and not self._pins:
-            return self._collator(number, [future.result() for future in futures])
-        try:
-            collated: list[Collated] | None = futures[-1].result()
-        except UnpicklableResult as error:
-            self._collate_in_worker(str(error))
-            return None
-        return collated
-
-    def _tasks(self, key: _Key) -> list[Any]:
-        if self._length is None:
+    def _tasks(self, key: BatchKey) -> list[Any]:
+        if self.length is None:
             return [key]
-        number = _number_of(key)
+        number = number_of(key)
         if not self._in_blocks:
             return self._micro_batch_tasks(number)
         indices = self.indices(number)
@@ -620,10 +584,10 @@ class Batches:
         if number <= self._epoch:
             return
         self._epoch = number
-        if len(self._dataset) != self._length:
+        if len(self._dataset) != self.length:
             self._warn_once(
                 reasons.WRONG_DATA,
-                f"the dataset now has {len(self._dataset)} examples, but had {self._length} when the job "
+                f"the dataset now has {len(self._dataset)} examples, but had {self.length} when the job "
                 "started, and a running job cannot change the length of its epochs",
                 "make dataset() return all examples from the start, or return an IterableDataset; a resumed "
                 "job reads the length again",
@@ -631,15 +595,13 @@ class Batches:
         self._update_loaders()
 
     def _update_loaders(self) -> None:
-        if self._pool is None:
+        if self._prefetcher is None:
             return
         try:
-            changed = self._renew(self._pool)
+            changed = self._prefetcher.renew()
         except ProgramError as error:
             self._read_in_worker(f"the changed dataset cannot be pickled: {error.__context__}")
             changed = True
-        if changed:
-            self._drop(list(self._pending))
         if changed and self._may_need_whole:
             self._in_blocks = None
 
@@ -647,113 +609,3 @@ class Batches:
         if reason not in self._warned:
             self._warned.add(reason)
             self._notice(reason, fact, remedy)
-
-    def _renew(self, pool: LoaderPool) -> bool:
-        """Send the loader processes the dataset if it may have changed, and return whether it was sent."""
-        if self._loaders_collate:
-            try:
-                return pool.renew(self._read, self._collator)
-            except ProgramError as error:
-                changed = pool.renew(self._read)  # raises again if the dataset is the problem
-                self._collate_in_worker(str(error.__context__))
-                return changed
-        return pool.renew(self._read)
-
-    def _drop(self, keys: Iterable[_Key]) -> None:
-        """Cancel prefetched mini-batches."""
-        for key in keys:
-            for future in self._pending.pop(key):
-                future.cancel()
-
-    def _prefetch(self, keys: Sequence[_Key]) -> None:
-        """Start to read those of the mini-batches `keys` that have not begun, as far as memory allows."""
-        # With fewer mini-batches than processes, some processes would have none.
-        is_urgent = len(keys) < self._loader.workers
-        for key in keys[: self._count_that_fit(keys)]:
-            if key not in self._pending:
-                self._pending[key] = self._submit(key, is_urgent=is_urgent)
-
-    def _count_that_fit(self, keys: Sequence[_Key]) -> int:
-        """Return how many of the mini-batches `keys` may be prefetched within the container's memory."""
-        free_bytes = free_memory_bytes() if len(keys) > 1 else None
-        if free_bytes is None or self._pool is None:
-            return len(keys)
-        batch_bytes = max(1, self._pool.task_bytes * self._tasks_per_batch)
-        count = max(1, free_bytes // (_MEMORY_PER_PREFETCHED * batch_bytes))
-        if count < len(keys) and not self._was_short_of_memory:
-            self._was_short_of_memory = True
-            _log.warning(
-                "spec.training.loader.workers = %d: only %d of %d mini-batches of %d MiB are prefetched, "
-                "because the container has %d MiB free; if the worker waits for data, raise its memory limit",
-                *(self._loader.workers, count, len(keys), batch_bytes >> 20, free_bytes >> 20),
-            )
-        return count
-
-    def _submit(self, key: _Key, *, is_urgent: bool) -> list["Future[Any]"]:
-        if self._pool is None:
-            self._pool = self._start_pool()
-        number = _number_of(key)
-        tasks = self._tasks(key)
-        self._tasks_per_batch = max(self._tasks_per_batch, len(tasks))
-        whole = self._loaders_collate
-        if whole:
-            futures = self._pool.submit_whole(number, tasks, is_urgent=is_urgent)
-        else:
-            futures = list(map(self._pool.submit, tasks))
-        if not self._pins:
-            return futures
-        return [*futures, self._pinning.submit(self._pin, number, futures, whole)]
-
-    @property
-    def _pins(self) -> bool:
-        # A program's own collate function may draw random numbers, so it cannot run in the pinning thread.
-        return self._pin_for is not None and (self._loaders_collate or self._collator.collate is None)
-
-    def _pin(self, number: int, futures: list["Future[Any]"], whole: bool) -> list[Collated] | None:
-        """Await and pin a mini-batch, collating it unless `whole`. None means that a stream is behind."""
-        assert self._pin_for is not None
-        parts: list[Collated] | None
-        if whole:
-            parts = futures[-1].result()
-        else:
-            parts = self._collator(number, [future.result() for future in futures])
-        if parts is None:
-            return None
-        # In place, as the future would otherwise keep the shared memory until the mini-batch's turn.
-        parts[:] = [part._replace(data=pinned(part.data, self._pin_for)) for part in parts]
-        return parts
-
-    def _start_pool(self) -> LoaderPool:
-        try:
-            return self._create_loaders()
-        except ProgramError:
-            # The whole stream may not be picklable, although its data shard is.
-            if not isinstance(self.stream, DataShardStream) or not self.stream.give_up_other_data_shards():
-                raise
-        return self._create_loaders()
-
-    def _create_loaders(self) -> LoaderPool:
-        # A stream has one position, hence one process.
-        processes = self._loader.workers if self._length is not None else 1
-        if self._loaders_collate:
-            try:
-                return LoaderPool(self._read, processes, self._collator)
-            except ProgramError as error:
-                pool = LoaderPool(self._read, processes)  # raises again if the dataset is the problem
-                self._collate_in_worker(str(error.__context__))
-                return pool
-        return LoaderPool(self._read, processes)
-
-    def _collate_in_worker(self, why: str) -> None:
-        if self._collator.collate is not None:
-            _log.warning(
-                "the collate function runs in the worker's main process, because it cannot be sent to loader "
-                "processes: %s",
-                why,
-            )
-        self._loaders_collate = False
-        self._drop(list(self._pending))
-
-
-def _number_of(key: _Key) -> int:
-    return key.number if isinstance(key, DataShardBatch) else key

@@ -17,13 +17,11 @@ class DataSource(NamedTuple):
     """The data that one worker process reads."""
 
     dataset: Any
-    stream: Any
-    """The stream or data shard that the worker reads; None for a map-style dataset."""
-    data_shard: DataShard | None
-    """This worker's own data shard, if the stream is sharded."""
     local_rank: LocalRank
-    uses_state: bool
-    passes: int
+    stream: Any = None
+    """The stream or data shard that the worker reads; None for a map-style dataset."""
+    data_shard: DataShard | None = None
+    uses_state: bool = False
 
 
 class ReadChecks(Protocol):
