@@ -120,9 +120,8 @@ def load_program(spec: ProgramSpec, directory: Path | str) -> Program:
     module_name, _, class_name = spec.entrypoint.partition(":")
     program_directory = Path(directory).resolve()
     prepend_import_path(program_directory)
-    program_class = _find_class(
-        _import(spec.entrypoint, module_name, program_directory), class_name, spec.entrypoint
-    )
+    module = _import(spec.entrypoint, module_name, program_directory)
+    program_class = _find_class(module, class_name, spec.entrypoint)
     missing = [name for name in _REQUIRED_METHODS if not callable(getattr(program_class, name, None))]
     missing += sorted(set(getattr(program_class, "__abstractmethods__", ())) - set(missing))
     if missing:
@@ -133,10 +132,8 @@ def load_program(spec: ProgramSpec, directory: Path | str) -> Program:
     _check_arguments(program_class, spec)
     try:
         program: Program = program_class(**spec.args)
-    except _NOT_WRAPPED:
-        raise
     except Exception as error:
-        if is_transient(error):
+        if isinstance(error, _NOT_WRAPPED) or is_transient(error):
             raise
         raise ProgramError(
             f"spec.program.args = {spec.args!r}: {class_name}(...) raised {type(error).__name__}: {error}"
@@ -184,8 +181,6 @@ def _import(entrypoint: str, name: str, directory: Path) -> ModuleType:
     importlib.invalidate_caches()
     try:
         module = importlib.import_module(name)
-    except _NOT_WRAPPED:
-        raise
     except ModuleNotFoundError as error:
         if error.name is None or not (name + ".").startswith(error.name + "."):
             raise _import_failed(entrypoint, name, directory, error) from error
@@ -195,7 +190,7 @@ def _import(entrypoint: str, name: str, directory: Path) -> ModuleType:
             f"on the Python path; {_suggest(name, modules, 'modules there') if modules else _NO_PYTHON_FILES}"
         ) from None
     except Exception as error:
-        if is_transient(error):
+        if isinstance(error, _NOT_WRAPPED) or is_transient(error):
             raise
         raise _import_failed(entrypoint, name, directory, error) from error
     if conflict := module_name_conflict(name, directory):
@@ -215,11 +210,9 @@ def _find_class(module: ModuleType, name: str, entrypoint: str) -> type[Any]:
     program_class = getattr(module, name, None)
     if isinstance(program_class, type):
         return program_class
-    problem = (
-        "has no class"
-        if program_class is None
-        else f"has a {type(program_class).__name__}, not a class, named"
-    )
+    problem = "has no class"
+    if program_class is not None:
+        problem = f"has a {type(program_class).__name__}, not a class, named"
     classes = [n for n, c in vars(module).items() if isinstance(c, type) and c.__module__ == module.__name__]
     raise ProgramError(
         f"spec.program.entrypoint = {entrypoint!r}: {module.__name__} {problem} {name}; "

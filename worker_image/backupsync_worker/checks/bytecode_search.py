@@ -7,12 +7,13 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, Final
 
 from torch.utils.data import Sampler, default_collate
 
 from backupsync.runtime.program_digests import is_user_file
+from backupsync_worker.data.module_settings import nested_codes
 
 _READS: Final = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
 _FRAMEWORKS: Final = frozenset({"torch", "lightning", "pytorch_lightning", "backupsync_worker"})
@@ -47,7 +48,7 @@ def used_attributes(
 def mentions_text(text: str, program: object, methods: Iterable[str], objects: Iterable[object]) -> bool:
     """Whether `text` is a constant in the code that `used_attributes` would search."""
     functions = (function for function, _ in _reached(program, methods, objects, ()))
-    return any(text in code.co_consts for function in functions for code in _codes(function.__code__))
+    return any(text in code.co_consts for function in functions for code in nested_codes(function.__code__))
 
 
 def _reached(
@@ -74,13 +75,6 @@ def _reached(
             waiting += [member for name in read - names for member in _members(program, name)]
             names |= read
             yield value, read
-
-
-def _codes(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _codes(constant)
 
 
 def _members(program: object, name: str) -> list[object]:
@@ -118,7 +112,7 @@ def _references(function: FunctionType) -> tuple[set[str], list[object]]:
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # it is still empty
             referenced.append(cell.cell_contents)
-    for code in _codes(function.__code__):
+    for code in nested_codes(function.__code__):
         if "getattr" in code.co_names:
             read.update(constant for constant in code.co_consts if isinstance(constant, str))
         imported = [vars(sys.modules[name]) for name in code.co_names if sys.modules.get(name)]

@@ -23,7 +23,7 @@ from backupsync_worker.checks.manifest_counterparts import (
 )
 from backupsync_worker.checks.optimizer_methods import CALLED_METHODS, overridden_methods
 from backupsync_worker.optimizer.description import USE_SCHEDULE
-from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
+from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer, contents_of
 
 _COLLATE: Final = "define the Program's method collate(self, examples)"
 _OPTIMIZERS: Final = ("configure_optimizers", "optimizer")
@@ -160,7 +160,8 @@ class _MethodCheck:
         for arguments in attempts:
             with suppress(Exception):
                 result = getattr(self._program, name)(*arguments)
-                return [] if result is None else list(_optimizers_in(result)) or None
+                built = [value for value in contents_of(result) if _optimizer_of(value) is not None]
+                return built if built or result is None else None
         return None
 
     def _is_for_model(self, value: object) -> bool:
@@ -218,15 +219,6 @@ def _optimizer_of(value: object) -> Optimizer | None:
     optimizer = inspect.getattr_static(value, "optimizer", None)
     is_scheduler = isinstance(optimizer, Optimizer) and hasattr(value, "step")
     return optimizer if is_scheduler else None
-
-
-def _optimizers_in(result: object) -> Iterator[Any]:
-    """Yield the optimizers and schedulers in any of the forms that `configure_optimizers` may return."""
-    if isinstance(result, list | tuple | dict):
-        for part in result.values() if isinstance(result, dict) else result:
-            yield from _optimizers_in(part)
-    elif _optimizer_of(result) is not None:
-        yield result
 
 
 def _with_wrapped(dataset: Any, seen: set[int]) -> Iterator[Any]:

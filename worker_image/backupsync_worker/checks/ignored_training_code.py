@@ -8,7 +8,6 @@ import functools
 import inspect
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from types import CodeType
 from typing import Any, Final
 
 import torch
@@ -33,6 +32,7 @@ from backupsync_worker.checks.manifest_counterparts import (
     only_measures,
 )
 from backupsync_worker.checks.running_loops import receivers_in_running_loops
+from backupsync_worker.data.module_settings import nested_codes
 from backupsync_worker.optimizer.description import USE_SCHEDULE
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.tensors.model_checks import graph_leaves, graph_nodes
@@ -74,7 +74,7 @@ def report_missing_trainer(model: nn.Module, notice: Notice) -> None:
         used_names: set[str] = set()
         for name, member in members.items():
             if not name.startswith(_NOT_TRAINING):
-                used_names.update(names_in(member))
+                used_names.update(_names_in(member))
         facts = [f"{name} stays 0" for name in _COUNTERS if name in used_names and name not in members]
         facts += [
             f"{name}() is never called"
@@ -107,14 +107,11 @@ def first_rates(optimizer: Optimizer) -> list[float]:
     return _optimizers.get(optimizer, [])
 
 
-def names_in(member: object) -> Iterator[str]:
-    """Yield the names of the attributes and globals that a method or property uses."""
+def _names_in(member: object) -> Iterator[str]:
     function = member.fget if isinstance(member, property) else member
-    codes = [inspect.unwrap(function).__code__] if inspect.isfunction(function) else []
-    while codes:
-        code = codes.pop()
-        yield from code.co_names
-        codes += [inner for inner in code.co_consts if isinstance(inner, CodeType)]
+    if inspect.isfunction(function):
+        for code in nested_codes(inspect.unwrap(function).__code__):
+            yield from code.co_names
 
 
 class IgnoredCodeCheck:
@@ -324,7 +321,7 @@ class IgnoredCodeCheck:
             self._check_first_loss()
         unscaled = self._unscale(loss) if self.has_scaled else loss
         accumulate = self._spec.training.accumulate
-        if accumulate > 1 and divisor_of(unscaled) == accumulate:
+        if accumulate > 1 and _divisor_of(unscaled) == accumulate:
             self._notice(
                 reasons.LOSS_DIVIDED_TWICE,
                 f"the program divides its loss by {accumulate}, which is the value of "
@@ -401,7 +398,7 @@ def install_torch_hooks() -> None:
     wrap(nn.utils, "clip_grads_with_norm_", _hook_clipping)
 
 
-def divisor_of(loss: Any) -> float | None:
+def _divisor_of(loss: Any) -> float | None:
     """Return the divisor if the last operation on the loss was a division by a scalar, and else None."""
     operation = getattr(loss, "grad_fn", None)
     if operation is None or not operation.name().lower().startswith("div"):

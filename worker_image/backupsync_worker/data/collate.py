@@ -15,7 +15,7 @@ from backupsync_worker.data.example_copies import copy_example
 from backupsync_worker.data.readers import Fetched
 from backupsync_worker.data.streams.stream_cache import StreamExamples
 from backupsync_worker.data.streams.stream_sampler import StreamSample
-from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
+from backupsync_worker.runtime.local_rank import LocalRank
 from backupsync_worker.tensors.seeding import seeded_collate
 
 Collate = Callable[[list[Any]], Any]
@@ -39,12 +39,9 @@ class Collator:
     collate: Collate | None
     seed: int
     parts: int
-    step_size: int | None = None
-    """The number of examples in one mini-batch. A worker that takes several optimizer steps of its own
-    between updates passes the examples of all of them at once, and each step's are split into micro-batches.
-    None means that all examples form one mini-batch."""
-    local_rank: LocalRank = SINGLE_PROCESS
-    """Each of the worker's processes collates only its own micro-batches."""
+    step_size: int
+    """The examples of one mini-batch. With local steps, a call gets several, and each is split by itself."""
+    local_rank: LocalRank
 
     def __call__(self, ticket: int, blocks: Sequence[Any]) -> list[Collated] | None:
         """Split the examples into micro-batches and collate each, or raise ProgramError if torch cannot.
@@ -55,11 +52,10 @@ class Collator:
         """
         if any(block is None for block in blocks):
             return None
-        if blocks and isinstance(blocks[0], Fetched):
-            collate = self.seeded(ticket)
-            return [Collated(collate(part.data), part.examples, part.share) for part in blocks]
-        examples = [example for part in blocks for example in part or ()]
         collate = self.seeded(ticket)
+        if blocks and isinstance(blocks[0], Fetched):
+            return [Collated(collate(part.data), part.examples, part.share) for part in blocks]
+        examples = [example for part in blocks for example in part]
         of_stream = next((block for block in blocks if isinstance(block, StreamExamples)), StreamExamples())
         return [
             Collated(collate(part), count, count / mini_batch_size, of_stream.epoch, of_stream.samples)
@@ -78,13 +74,13 @@ class Collator:
         Each is a tuple of its examples, how many of them count (0 if it is only padding), and the size of its
         mini-batch.
         """
-        size = self.step_size or len(examples) or 1
+        size = self.step_size
         if self.parts == self.local_rank.processes == 1 and 0 < len(examples) <= size:
             return [(examples, len(examples), len(examples))]
         micro_batches = []
         for start in range(0, len(examples), size):
             mini_batch = examples[start : start + size]
-            parts = split(mini_batch, self.parts * self.local_rank.processes)
+            parts = _split(mini_batch, self.parts * self.local_rank.processes)
             for part, is_real in self.local_rank.share_of(parts):
                 micro_batches.append((part, len(part) if is_real else 0, len(mini_batch)))
         return micro_batches
@@ -98,7 +94,7 @@ def is_default_extended() -> bool:
     )
 
 
-def split(examples: list[Any], parts: int) -> list[list[Any]]:
+def _split(examples: list[Any], parts: int) -> list[list[Any]]:
     """Split `examples` in order into `parts` nearly equal lists, or into fewer if some would be empty."""
     base, remainder = divmod(len(examples), parts)
     ends = [base * n + min(n, remainder) for n in range(parts + 1)]
@@ -127,18 +123,19 @@ def _difference(examples: Sequence[Any], where: str = "") -> str:
     """Say why the examples, or their field `where`, cannot be collated; "" if that is not apparent."""
     first = examples[0]
     place = f"the examples' item {where}" if where else "they"
+    have = "has" if where else "have"
     if isinstance(first, Tensor | np.ndarray):
         shapes = list(dict.fromkeys(tuple(getattr(example, "shape", ())) for example in examples))
-        return f"{place} {_have(where)} the shapes {_few(shapes)}" if len(shapes) > 1 else ""
+        return f"{place} {have} the shapes {_few(shapes)}" if len(shapes) > 1 else ""
     if isinstance(first, Mapping):
         names = list(dict.fromkeys(", ".join(map(str, example)) for example in examples))
         if len(names) > 1:
-            return f"{place} {_have(where)} different keys: {' / '.join(names[:3])}"
+            return f"{place} {have} different keys: {' / '.join(names[:3])}"
         return _first_difference(examples, first, where)
     if isinstance(first, list | tuple):
         lengths = list(dict.fromkeys(map(len, examples)))
         if len(lengths) > 1:
-            return f"{place} {_have(where)} the lengths {_few(lengths)}"
+            return f"{place} {have} the lengths {_few(lengths)}"
         return _first_difference(examples, range(len(first)), where)
     if isinstance(first, str | bytes | int | float):
         return ""
@@ -150,10 +147,6 @@ def _first_difference(examples: Sequence[Any], keys: Iterable[Any], where: str) 
         if difference := _difference([example[key] for example in examples], f"{where}[{key!r}]"):
             return difference
     return ""
-
-
-def _have(where: str) -> str:
-    return "has" if where else "have"
 
 
 def _few(values: list[Any]) -> str:

@@ -84,8 +84,7 @@ def settings_for(*roots: Any) -> tuple[object, ...]:
     These are the environment, torch's default dtype, the module and class variables that the code of `roots`
     can read, and the variables of libraries that the program assigns.
     """
-    code = _UsedCode()
-    code.search(roots)
+    code = _UsedCode(roots, includes_script=False)
     modules = [name for name in list(sys.modules) if name in code.modules]
     owners: list[ModuleType | type] = [
         *(sys.modules[name] for name in modules),
@@ -108,8 +107,7 @@ def settings_for(*roots: Any) -> tuple[object, ...]:
 
 def variables_read_by(root: Any) -> list[Any]:
     """Return the program's variables that `root`'s code names, also the script's, but no code or modules."""
-    code = _UsedCode(includes_script=True)
-    code.search((root,))
+    code = _UsedCode((root,), includes_script=True)
     owners: list[ModuleType | type] = [*(sys.modules[name] for name in sorted(code.modules)), *code.classes]
     values = (value for owner in owners for name, value in vars(owner).items() if name in code.names)
     return [value for value in values if not callable(value) and not issubclass(type(value), ModuleType)]
@@ -117,37 +115,32 @@ def variables_read_by(root: Any) -> list[Any]:
 
 def names_used_by(root: Any) -> set[str]:
     """Return the global and attribute names in the program's code that `root` may run."""
-    code = _UsedCode(includes_script=True)
-    code.search((root,))
-    return code.names
+    return _UsedCode((root,), includes_script=True).names
 
 
 class _UsedCode:
     """Finds the program's modules and classes that objects refer to, and the names that their code uses."""
 
-    def __init__(self, *, includes_script: bool = False) -> None:
+    def __init__(self, roots: tuple[Any, ...], *, includes_script: bool) -> None:
         self._includes_script = includes_script
         self.names: set[str] = set()
         self.assigned_names: set[str] = set()
         self.modules: set[str] = set()
         self.classes: list[type] = []
-        self._seen: dict[int, Any] = {}
-
-    def search(self, roots: tuple[Any, ...]) -> None:
-        """Search the code reachable from `roots`, and the variables that it names, until nothing is new."""
+        seen: dict[int, Any] = {}
         pending = list(roots)
-        while pending:
+        while pending:  # the variables that the code names may lead to more code
             numbered = {str(number): value for number, value in enumerate(pending)}
             for reference in reachable(numbered, ends=(ModuleType,)):
                 self._add(reference.value)
-            self._seen |= {id(value): value for value in pending}
+            seen |= {id(value): value for value in pending}
             for name in self.names:  # such as an import inside a function
                 self._add_module(name)
             for name in sorted(self.modules):
                 _resolve_lazy_imports(sys.modules[name], self.names)
             namespaces = (vars(sys.modules[module]) for module in sorted(self.modules))
             named = (space[name] for space in namespaces for name in sorted(self.names & space.keys()))
-            pending = list({id(value): value for value in named if id(value) not in self._seen}.values())
+            pending = list({id(value): value for value in named if id(value) not in seen}.values())
 
     def _add(self, value: Any) -> None:
         kind = type(value)
@@ -159,7 +152,7 @@ class _UsedCode:
                 for function in gc.get_referents(member) if isinstance(member, _METHOD_WRAPPERS) else ():
                     self._add(function)
         elif kind is FunctionType and self._add_module(value.__globals__.get("__name__")):
-            for code in () if _runs_only_in_worker(value) else _nested(value.__code__):
+            for code in () if _runs_only_in_worker(value) else nested_codes(value.__code__):
                 self.names.update(code.co_names)
                 self.assigned_names.update(_assigned_in(code))
 
@@ -188,11 +181,12 @@ def _runs_only_in_worker(function: FunctionType) -> bool:
     return name in _WORKER_METHODS and hasattr(owner, "model") and hasattr(owner, "loss")
 
 
-def _nested(code: CodeType) -> Iterator[CodeType]:
+def nested_codes(code: CodeType) -> Iterator[CodeType]:
+    """Yield `code` and that of the functions, classes and comprehensions within it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _nested(constant)
+            yield from nested_codes(constant)
 
 
 @functools.lru_cache(maxsize=4096)

@@ -12,8 +12,9 @@ import os
 import pickle
 import weakref
 from array import array as python_array
-from collections.abc import Callable, Iterator
-from itertools import accumulate, groupby
+from collections import defaultdict, deque
+from collections.abc import Callable
+from itertools import accumulate
 from pathlib import Path
 from types import FunctionType
 from typing import Any, Final, NamedTuple, TypeVar
@@ -101,13 +102,14 @@ class SharedPickle:
 
     def _places_of(self, buffers: list[memoryview]) -> list[BufferLocation | None]:
         """Locate an identical copy of each buffer, comparing only the n-th buffers of the same size."""
-        places_by_size: dict[int, Iterator[BufferLocation]] = {}
-        for size, places in groupby(sorted(self.payload.places, key=_size), key=_size):
-            places_by_size[size] = iter(list(places))
+        places_by_size: defaultdict[int, deque[BufferLocation]] = defaultdict(deque)
+        for location in self.payload.places:
+            places_by_size[location.size].append(location)
         mapped = {memory.region: map_readable(memory.region) for memory in self._memories}
         locations: list[BufferLocation | None] = []
         for buffer in buffers:
-            place = next(places_by_size.get(buffer.nbytes, iter(())), None)
+            candidates = places_by_size[buffer.nbytes]
+            place = candidates.popleft() if candidates else None
             same = place is not None and np.array_equal(
                 np.frombuffer(mapped[place.region], np.uint8, place.size, place.offset),
                 np.frombuffer(buffer, np.uint8),
@@ -157,10 +159,6 @@ def have_same_pickle(first: Any, second: Any) -> bool:
             return False
         pickles.append(pickler.stream.getvalue())
     return pickles[0] == pickles[1]
-
-
-def _size(place: BufferLocation) -> int:
-    return place.size
 
 
 def _mapped(region: Region) -> memoryview:

@@ -109,7 +109,7 @@ class MapReader:
         if isinstance(task, ReadTwice):
             return TwoReads(self._fingerprints(task), self._fingerprints(task))
         if isinstance(task, MicroBatchTask):
-            read = partial(self.get_items, task.indices)
+            read = partial(self._get_items, task.indices)
             results = [seeded_read(self, read, self.seed, "data", task.ticket, task.start)]
             if self.isolates or not task.is_only_one:
                 isolate(results)
@@ -125,10 +125,9 @@ class MapReader:
     def _read_block(self, indices: Sequence[int]) -> list[Any]:
         if getattr(self.dataset, "__getitems__", None) is None:
             return [_read_named(index, self.dataset.__getitem__, index) for index in indices]
-        return list(self.get_items(indices))
+        return list(self._get_items(indices))
 
-    def get_items(self, indices: Sequence[int]) -> Any:
-        """Call `__getitems__`. After an error, read one by one, so that it names the example at fault."""
+    def _get_items(self, indices: Sequence[int]) -> Any:
         try:
             result = self.dataset.__getitems__(list(indices))
             return list(result) if isinstance(result, Iterator) else result
@@ -137,16 +136,12 @@ class MapReader:
                 _read_named(index, self.dataset.__getitems__, [index])
             raise
 
-    def read_together(self, ticket: int, indices: tuple[int, ...]) -> Any:
-        """Read the examples as `collate` would get them, seeded as for `ticket`."""
-        if not has_own_getitems(self.dataset):
-            return self(Task(ticket, 0, indices))
-        return self(MicroBatchTask(ticket, 0, indices, len(indices), 1.0, is_only_one=True)).data
-
     def read_aside(self, ticket: int, indices: tuple[int, ...]) -> Any:
-        """Like `read_together`, but restore the random state."""
+        """Read the examples as `collate` would get them for `ticket`, and restore the random state."""
         with fork_rng():
-            return self.read_together(ticket, indices)
+            if not has_own_getitems(self.dataset):
+                return self(Task(ticket, 0, indices))
+            return self(MicroBatchTask(ticket, 0, indices, len(indices), 1.0, is_only_one=True)).data
 
     def _fingerprints(self, task: ReadTwice) -> tuple[bytes, ...]:
         examples = self.read_aside(task.ticket, task.indices)

@@ -148,7 +148,7 @@ class ProgramOptimizer:
 def optimizers_in(returned: Any) -> list[Optimizer]:
     """Return the result of `Program.optimizer` as a list. Raises ProgramError if it has anything else."""
     optimizers = list(returned) if isinstance(returned, list | tuple) and returned else [returned]
-    if any(map(_is_scheduler, _contents(returned))):
+    if any(map(_is_scheduler, contents_of(returned))):
         raise ProgramError(
             f"the program's optimizer(): returned an LRScheduler, which the job would never step; "
             f"{USE_SCHEDULE}"
@@ -163,11 +163,11 @@ def optimizers_in(returned: Any) -> list[Optimizer]:
     return optimizers
 
 
-def _contents(value: object) -> Iterator[object]:
+def contents_of(value: object) -> Iterator[object]:
     """Yield the objects in nested containers, such as those of Lightning's `configure_optimizers`."""
     if isinstance(value, list | tuple | dict):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from _contents(item)
+            yield from contents_of(item)
     else:
         yield value
 

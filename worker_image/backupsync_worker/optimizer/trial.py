@@ -67,17 +67,12 @@ def couples_tensors(optimizer: Optimizer, description: OptimizerDescription) -> 
     """
     with fork_rng(), warnings.catch_warnings(action="ignore"), _on_the_cpu_without_compiling():
         _check_unchanged(optimizer, description)
-        try:
-            return _Trial(optimizer, description, _SIDE).couples_tensors()
-        except _StepError as failure:
-            error = failure
         elements = sum(tensor.numel() for tensor in _tensors_of(optimizer))
-        if elements <= _FULL_SIZE_ELEMENTS:
+        for side in (_SIDE, elements) if elements <= _FULL_SIZE_ELEMENTS else (_SIDE,):
             try:
-                return _Trial(optimizer, description, elements).couples_tensors()
+                return _Trial(optimizer, description, side).couples_tensors()
             except _StepError as failure:
-                error = failure
-    cause = error.__cause__
+                cause = failure.__cause__
     raise refusal(
         optimizer,
         f"a trial step raised {type(cause).__name__}: {str(cause).rstrip('.')}. The aggregator and the "
@@ -365,11 +360,9 @@ def _attributes(optimizer: Optimizer) -> dict[str, list[Any]]:
 
 
 def _has_parameter(value: object) -> bool:
-    return (
-        any(map(_has_parameter, value))
-        if isinstance(value, list | tuple)
-        else isinstance(value, nn.Parameter)
-    )
+    if isinstance(value, list | tuple):
+        return any(map(_has_parameter, value))
+    return isinstance(value, nn.Parameter)
 
 
 def _set_gradients(parameters: Sequence[Tensor], gradients: Gradients) -> None:
