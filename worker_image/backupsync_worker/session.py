@@ -21,7 +21,6 @@ from backupsync.protocol.zmq_client import ConnectionLost
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.malloc_tuning import keep_freed_memory, release_freed_memory
 from backupsync_worker.checks.dataloader_seeding_and_checks import DataLoaderCheck
-from backupsync_worker.checks.dataset_digest import dataset_digest
 from backupsync_worker.checks.program_checks import ProgramChecks
 from backupsync_worker.connection.membership import Membership
 from backupsync_worker.connection.shards import ShardedMembership
@@ -101,9 +100,7 @@ class Session:
         self._logged = LoggedValues(self.notice, self._metrics.logged)
         self._warned: set[str] = set()
         self.checks = ProgramChecks(self._spec, launch.program_directory, self.notice)
-        self.loader_check = DataLoaderCheck(
-            self._spec, self._process, self.notice, self._send, dataset_digest
-        )
+        self.loader_check = DataLoaderCheck(self._spec, self._process, self.notice, self._send)
         self.training_threads = set(threading.enumerate())
         """The threads that were running when the training loop ended, such as the script's prefetchers."""
         self.closed = False

@@ -62,7 +62,7 @@ def warnings():
         def notice(reason, fact, remedy):
             message[reason] = (fact, remedy)
 
-        own = DataLoaderCheck(job.spec, 0, notice, lambda _: None, lambda _: b"")
+        own = DataLoaderCheck(job.spec, 0, notice, lambda _: None)
 
         def begin(loader):
             return observe(loader, job.spec, lambda: own)

@@ -132,7 +132,7 @@ class Job:
     def run_worker(self, script, rank, steps=24, first_iteration=0):
         torch.manual_seed(100 + rank)
         random.seed(rank)
-        check = DataLoaderCheck(self.spec, 0, self._notice, partial(self._receive, rank), dataset_digest)
+        check = DataLoaderCheck(self.spec, 0, self._notice, partial(self._receive, rank))
         check.validation.model = MODEL
         check.attached_dataset = self.attached
         batches = script(Worker(rank, self.spec, check))

@@ -12,13 +12,15 @@ from backupsync import reasons
 from backupsync.analysis.data_comparison import MIN_REPEATS, DataComparison
 from backupsync.protocol.wire.messages import DataFingerprint, DataShard
 from backupsync.reasons import Notice
-from backupsync_worker.checks.dataset_checks import LoaderCheck, fingerprints_of_copy
+from backupsync_worker.checks.dataset_checks import differs_in_loader, fingerprints_of_copy
 from backupsync_worker.data.collate import Collated
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
 from backupsync_worker.data.loader_pool import LoaderPool
+from backupsync_worker.data.pickling import pickle_digest
 from backupsync_worker.data.read_checks import DataSource
 from backupsync_worker.data.readers import MapReader, ReadTwice
 from backupsync_worker.data.streams.stream_sampler import TIME_PER_HASH, StreamSample
+from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 FIRST_BATCHES: Final = MIN_REPEATS + 1
 """How many of its first batches a worker hashes to detect a dataset that keeps yielding the same batch. That
@@ -27,6 +29,15 @@ LATER_BATCHES: Final = 2
 BATCH_INTERVAL_SECONDS: Final = 10.0
 """The shortest time between two checks for a dataset that has got stuck and repeats one batch. Each check
 hashes `LATER_BATCHES` consecutive batches."""
+_STREAM_READS: Final = 100
+"""The number of mini-batches after which a worker checks whether the program has changed its iterable
+dataset, of which a loader process reads a copy. Such a change has usually happened by then. The check comes
+sooner if an epoch ends."""
+_STREAM_CHANGED: Final = (
+    reasons.DATA_SET_UNSEEN,
+    "the program has changed its stream during training, but the loader process reads a copy from the start",
+    "if the change matters, as for a replay buffer, set spec.training.loader.workers to 0",
+)
 _NUMBERS: Final = 2**62
 """The exclusive limit for a batch's number in a message to the aggregator; larger numbers wrap around. With
 `minBatchSize`, a mini-batch's number also encodes its size, and may be nearly this large."""
@@ -53,7 +64,10 @@ class DataChecks:
         self._hashed_batches = 0
         self._next_batches_at = 0.0
         self._last_batch: bytes | None = None
-        self._loader_check = LoaderCheck(send, self._warn_once)
+        self._stream_digest: bytes | None = None
+        """The hash of a stream when a loader process copied it, until it is checked for changes."""
+        self._reads = 0
+        self._first_epoch = 0
         self._warned: set[str] = set()
 
     def open(self, source: DataSource, *, has_loaders: bool) -> None:
@@ -63,9 +77,11 @@ class DataChecks:
         self._source = source
         self._last_serial = 0
         self._own_reads = DataComparison()
-        self._loader_check = LoaderCheck(self._send, self._warn_once)
+        self._stream_digest = None
+        self._reads = 0
         if has_loaders and source.stream is not None:
-            self._loader_check.begin_stream(source.stream)
+            with suppress(Exception):
+                self._stream_digest = _digest_of(source.stream)
 
     def after_read(self, number: int, epoch: int, part: Collated, data_shard: DataShard | None) -> None:
         """Run the due checks on the first micro-batch of mini-batch `number`, counted in any `data_shard`."""
@@ -79,7 +95,18 @@ class DataChecks:
             self.hash_batch(epoch, number_in_job % _NUMBERS, part.data)
         if part.samples and data_shard == source.data_shard:  # a number does not say of which data shard
             self._report_samples(source, part.samples)
-        self._loader_check.after_read(epoch)
+        self._check_stream_unchanged(source.stream, epoch)
+
+    def _check_stream_unchanged(self, stream: Any, epoch: int) -> None:
+        if not self._reads:
+            self._first_epoch = epoch
+        self._reads += 1
+        digest = self._stream_digest
+        if digest is not None and (epoch > self._first_epoch or self._reads >= _STREAM_READS):
+            self._stream_digest = None
+            with suppress(Exception):
+                if _digest_of(stream) != digest:
+                    self._warn_once(*_STREAM_CHANGED)
 
     def hash_batch(self, epoch: int, number: int, batch: Any) -> None:
         """Hash the first few batches and then a few at intervals. `number` must be unique in the job."""
@@ -120,17 +147,21 @@ class DataChecks:
         With `compares_workers`, their hashes are compared with those of other workers.
         """
         if pool is not None:
-            return self._loader_check.compare_dataset(pool, reader, task, compares_workers=compares_workers)
+            send = self._send if compares_workers else None
+            return differs_in_loader(pool, reader, task, send, self._warn_once)
         if compares_workers:
             with suppress(Exception):  # the mini-batch that has an unreadable example reports it
-                self._send_all(fingerprints_of_copy(reader, task.indices))
+                for message in fingerprints_of_copy(reader, task.indices):
+                    self._send(message)
         return False
-
-    def _send_all(self, messages: list[DataFingerprint]) -> None:
-        for message in messages:
-            self._send(message)
 
     def _warn_once(self, reason: reasons.Reason, fact: str, remedy: str) -> None:
         if reason not in self._warned:
             self._warned.add(reason)
             self._notice(reason, fact, remedy)
+
+
+def _digest_of(stream: Any) -> bytes:
+    with fork_rng():
+        seed_everything(0, "digest")  # the generators that the job seeds change in every step
+        return pickle_digest(stream)

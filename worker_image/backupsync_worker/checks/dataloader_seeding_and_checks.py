@@ -76,9 +76,8 @@ class DataLoaderCheck:
         process: int,
         notice: Notice,
         send: Callable[[OwnBatches | OwnExamples], None],
-        digest_of: Callable[[Any], bytes],
     ) -> None:
-        """`process` is this one's index in its worker, and `digest_of` hashes a dataset."""
+        """`process` is this one's index in its worker."""
         self._training = spec.training
         self._workers = spec.aggregation.workers
         self._processes = spec.worker.process_count
@@ -95,7 +94,7 @@ class DataLoaderCheck:
         self._fingerprints = BatchFingerprints(
             lambda digest, is_proof: send(OwnBatches(process, digest, is_proof))
         )
-        self._first_pass = FirstPass(process, spec.aggregation.total * self._processes, digest_of, send)
+        self._first_pass = FirstPass(process, spec.aggregation.total * self._processes, send)
         self.knows_rank = False
         """Whether the program has read its rank or process number, and so may divide the data itself."""
         self.attached_dataset: Any = None

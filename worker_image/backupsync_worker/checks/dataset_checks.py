@@ -13,10 +13,8 @@ from backupsync.reasons import Notice
 from backupsync_worker.data.dataset_copy import chooses_what_to_pickle, read_copy
 from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.loader_pool import LoaderPool
-from backupsync_worker.data.pickling import pickle_digest
 from backupsync_worker.data.readers import MapReader, ReadTwice, TwoReads
 from backupsync_worker.tensors.references import reachable
-from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 _LOADER_EXAMPLES: Final = 4
 """How many examples both the worker and a loader process read, to check that they get the same values. They
@@ -35,15 +33,6 @@ MIN_SETTLING_VALUES: Final = 4
 """How many distinct values an example must go through in repeated reads, before it stops changing, to count
 as modified in place by the dataset. Repeated division in place ends at a fixed value, whereas rare
 augmentation hardly gives so many other values first."""
-_STREAM_READS: Final = 100
-"""The number of mini-batches after which a worker checks whether the program has changed its iterable
-dataset, of which a loader process reads a copy. Such a change has usually happened by then. The check comes
-sooner if an epoch ends."""
-_STREAM_CHANGED: Final = (
-    reasons.DATA_SET_UNSEEN,
-    "the program has changed its stream during training, but the loader process reads a copy from the start",
-    "if the change matters, as for a replay buffer, set spec.training.loader.workers to 0",
-)
 
 
 def fingerprints_of_copy(reader: MapReader, indices: tuple[int, ...]) -> list[DataFingerprint]:
@@ -89,83 +78,42 @@ def _history_of(reader: MapReader, index: int) -> DataFingerprint | None:
     return DataFingerprint("changing", fingerprint([index, values], whole=True), name=f"dataset[{index}]")
 
 
-class LoaderCheck:
-    """Checks that a worker's loader processes see the same data as the worker's own copy of the dataset."""
+def differs_in_loader(
+    pool: LoaderPool,
+    reader: MapReader,
+    task: ReadTwice,
+    send: Callable[[DataFingerprint], None] | None,
+    notice: Notice,
+) -> bool:
+    """Whether a loader process gets other values than this one for a map-style dataset's examples.
 
-    def __init__(self, send: Callable[[DataFingerprint], None], notice: Notice) -> None:
-        self._send = send
-        self._notice = notice
-        self._stream: tuple[Any, bytes] | None = None
-        """The worker's own copy of a stream that a loader process reads, and the hash of its pickle at the
-        start. None if no check for changes to it is pending."""
-        self._count = 0
-        self._first_epoch: int | None = None
-
-    def compare_dataset(
-        self, pool: LoaderPool, reader: MapReader, task: ReadTwice, *, compares_workers: bool
-    ) -> bool:
-        """Return whether a loader process gets other values than this one for a map-style dataset's examples.
-
-        With `compares_workers`, their hashes are also sent for comparison with other workers; without it, a
-        second copy of the dataset shows whether reading modifies it. This process reads a copy, because a
-        read may open a file, after which the dataset could not be sent to loader processes again. The loader
-        process reads the dataset that is trained on, so it takes part only if reading has not changed the
-        examples here.
-        """
-        few = task._replace(indices=task.indices[:_LOADER_EXAMPLES])
-        is_stable = False
-        with suppress(Exception), pool.copies() as (copy, _):  # it may be readable only there
-            assert isinstance(copy, MapReader)
-            own = copy(few)
-            messages = _fingerprints_of(copy, task.indices)
-            for message in messages if compares_workers else ():
-                self._send(message)
-            if not compares_workers:
-                self._compare_with_second_copy(pool, task, messages)
-            is_stable = own.first == own.second and any(message.kind == "example" for message in messages)
-        if not is_stable:
-            return False
-        with suppress(Exception):  # the mini-batch that has an unreadable example reports it
-            if _has_own_getstate(reader.dataset):  # the copy may lack the same as the loader process
-                own = reader(few)
-            return _differ(own, pool.submit(few).result())
+    `send` gets their hashes, if other workers can compare them. This process reads a copy, because a read may
+    open a file, after which the dataset could not be sent to loader processes again. The loader process reads
+    the dataset that is trained on, so it takes part only if reading has not changed the examples here.
+    """
+    few = task._replace(indices=task.indices[:_LOADER_EXAMPLES])
+    is_stable = False
+    with suppress(Exception), pool.copy() as copy:  # it may be readable only there
+        own = copy(few)
+        messages = _fingerprints_of(copy, task.indices)
+        if send is not None:
+            for message in messages:
+                send(message)
+        elif histories := {message for message in messages if message.name}:
+            # A second copy repeats a change in place, whereas random augmentation would give other values.
+            with pool.copy() as second_copy:
+                second_copy(few)
+                if histories.intersection(_fingerprints_of(second_copy, task.indices)):
+                    # A DataLoader in a plain loop would read the same values, so this is only a warning.
+                    notice(reasons.SAME_MINI_BATCHES, *READS_CHANGE_DATASET)
+        is_stable = own.first == own.second and any(message.kind == "example" for message in messages)
+    if not is_stable:
         return False
-
-    def _compare_with_second_copy(
-        self, pool: LoaderPool, task: ReadTwice, messages: list[DataFingerprint]
-    ) -> None:
-        """Warn if reading an example modifies it in place, in a job that has no other worker to compare with.
-
-        `messages` has hashes of repeated reads of the examples in `task`, from one copy of the dataset. If an
-        example has changed between those reads, a fresh copy is read in the same way. The same sequence of
-        values then shows a change in place, since random augmentation would give another sequence.
-        """
-        histories = {message for message in messages if message.name}
-        if not histories:
-            return
-        with pool.copies() as (copy, _):
-            assert isinstance(copy, MapReader)
-            copy(task._replace(indices=task.indices[:_LOADER_EXAMPLES]))
-            if histories.intersection(_fingerprints_of(copy, task.indices)):
-                # A DataLoader in a plain loop would read the same values, so this is only a warning.
-                self._notice(reasons.SAME_MINI_BATCHES, *READS_CHANGE_DATASET)
-
-    def begin_stream(self, stream: Any) -> None:
-        """Hash the stream to notice later changes, which the loader process's copy would not see."""
-        with suppress(Exception):
-            self._stream = stream, _digest_of(stream)
-
-    def after_read(self, epoch: int) -> None:
-        """Check whether the program has changed its stream, if that is due, as it is at each new pass."""
-        self._count += 1
-        if self._first_epoch is None:
-            self._first_epoch = epoch
-        if self._stream is not None and (epoch > self._first_epoch or self._count >= _STREAM_READS):
-            stream, digest = self._stream
-            self._stream = None
-            with suppress(Exception):
-                if _digest_of(stream) != digest:
-                    self._notice(*_STREAM_CHANGED)
+    with suppress(Exception):  # the mini-batch that has an unreadable example reports it
+        if _has_own_getstate(reader.dataset):  # the copy may lack the same as the loader process
+            own = reader(few)
+        return _differ(own, pool.submit(few).result())
+    return False
 
 
 def _differ(own: TwoReads, of_loader: TwoReads) -> bool:
@@ -175,12 +123,6 @@ def _differ(own: TwoReads, of_loader: TwoReads) -> bool:
         in_worker != in_loader for in_worker, in_loader in zip(own.first, of_loader.first, strict=True)
     )
     return different >= MIN_DIFFERENT_EXAMPLES
-
-
-def _digest_of(stream: Any) -> bytes:
-    with fork_rng():
-        seed_everything(0, "digest")  # the generators that the job seeds change in every step
-        return pickle_digest(stream)
 
 
 def _has_own_getstate(dataset: Any) -> bool:

@@ -1,12 +1,13 @@
 """Tells the aggregator which examples a process draws in its first pass over the program's own DataLoader."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from torch.utils.data import Subset
 
 from backupsync.protocol.wire.messages import MAX_OWN_EXAMPLES, OwnExamples
+from backupsync_worker.checks.dataset_digest import dataset_digest
 from backupsync_worker.checks.loader_passes import LoaderPass, is_sized
 
 
@@ -21,17 +22,10 @@ class DrawnExamples(NamedTuple):
 class FirstPass:
     """Reports a process's examples up to its share of an epoch, after which they rightly repeat."""
 
-    def __init__(
-        self,
-        process: int,
-        processes: int,
-        digest_of: Callable[[Any], bytes],
-        send: Callable[[OwnExamples], None],
-    ) -> None:
+    def __init__(self, process: int, processes: int, send: Callable[[OwnExamples], None]) -> None:
         """`process` is this one's index in its worker, and `processes` counts those of the whole job."""
         self._process = process
         self._processes = processes
-        self._digest_of = digest_of
         self._send = send
         self._pass: LoaderPass | None = None
         self._batches_of_pass = 0
@@ -83,7 +77,7 @@ class FirstPass:
             self._subsets.append(dataset.indices)
             dataset = dataset.dataset
         self._length = len(dataset)
-        self._digest = self._digest_of(dataset)
+        self._digest = dataset_digest(dataset)
         # A custom sampler may go on into the next epoch without ending its pass.
         epoch_length = self._length if source.is_plain else len(source.dataset)
         self._examples_left = min(self._examples_left, epoch_length // self._processes)

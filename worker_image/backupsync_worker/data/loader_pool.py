@@ -135,15 +135,15 @@ class LoaderPool:
         return True
 
     @contextmanager
-    def copies(self) -> Iterator[tuple[Fetch, Finish | None]]:
-        """Yield the functions as a loader process gets them, or raise MemoryError if they are too large."""
+    def copy(self) -> Iterator[Any]:
+        """Yield `fetch` as a loader process gets it, or raise MemoryError if it is too large."""
         payload = self._shared_pickle.payload
         if len(payload.data) > _MAX_CHECKED_COPY_BYTES:
             raise MemoryError("the dataset is too large to be copied")
         with ignored_settings():
             _, fetch, finish, generator_names = load_payload(payload)
         with KEPT_GENERATORS.adopting((fetch, finish), generator_names):
-            yield fetch, finish
+            yield fetch
 
     def close(self) -> None:
         """Stop all data loading processes, and the threads that wait for them, immediately."""
