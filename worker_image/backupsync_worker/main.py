@@ -144,13 +144,8 @@ def _fork(launch: WorkerLaunch, spec: JobSpec) -> tuple[WorkerLaunch, LocalRank]
         # torch recreates its thread pool after a fork. If autograd's threads race to do it, one aborts.
         torch.set_num_threads(launch.threads)
         launch = structs.replace(launch, metrics_port=None, injection=None)
-        identity: dict[str, Any] = {
-            "job": launch.job,
-            "rank": launch.rank,
-            "attempt": launch.attempt,
-            "process": local_rank.process,
-        }
-        logs.configure(launch.log_format, "worker", **identity)
+        identity: dict[str, Any] = {"job": launch.job, "rank": launch.rank, "attempt": launch.attempt}
+        logs.configure(launch.log_format, "worker", **identity, process=local_rank.process)
         setproctitle(f"backupsync process {launch.job} {launch.rank}.{local_rank.process}")
         STOP.install()
     return launch, local_rank

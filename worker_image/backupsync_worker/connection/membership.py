@@ -212,7 +212,7 @@ class Membership:
             self._silence.reset()
             self._probing = False
             self._reported_digests = 0
-            self._metrics.joined()
+            self._metrics.joins.inc()
             _log.info(
                 "joined the aggregator (attempt %d) at iteration %d",
                 joined.welcome.epoch,
@@ -518,8 +518,8 @@ class Membership:
 
     def _count_bytes(self, link: Link[FromAggregator]) -> None:
         sent, received = self._counted_bytes
-        self._metrics.sent(link.sent_bytes - sent)
-        self._metrics.received(link.received_bytes - received)
+        self._metrics.sent_bytes.inc(link.sent_bytes - sent)
+        self._metrics.received_bytes.inc(link.received_bytes - received)
         self._counted_bytes = (link.sent_bytes, link.received_bytes)
 
 

@@ -332,6 +332,6 @@ class ShardedMembership(Membership):
         sent = sum(link.sent_bytes for link in links)
         received = sum(link.received_bytes for link in links)
         counted_sent, counted_received = self._counted_shard_bytes
-        self._metrics.sent(sent - counted_sent)
-        self._metrics.received(received - counted_received)
+        self._metrics.sent_bytes.inc(sent - counted_sent)
+        self._metrics.received_bytes.inc(received - counted_received)
         self._counted_shard_bytes = (sent, received)

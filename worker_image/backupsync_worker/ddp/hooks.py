@@ -288,7 +288,7 @@ class Hooks:
         return self.reporter.synchronize(partial(original, *args))
 
     def _message(self, original: Function, /, *args: Any, **kwargs: Any) -> Any:
-        self.steps.note_message()
+        self.steps.messages += 1
         return self._collective(original, *args, **kwargs)
 
     def _joined(self, original: Function, ddp: Any) -> None:

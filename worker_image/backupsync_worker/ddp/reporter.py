@@ -442,9 +442,7 @@ class Reporter:
     def _send_done(
         self, done: Done, loss: Tensor | None, agreed_iteration: Tensor | None, counted: int
     ) -> None:
-        if (
-            agreed_iteration is not None
-        ):  # under join(), or in a subgroup, this rank may have had fewer iterations
+        if agreed_iteration is not None:  # under join(), or in a subgroup, this rank may have had fewer
             self._iteration_offset = max(self._iteration_offset, int(agreed_iteration.item()) - counted)
         seconds = self.timer.seconds
         previous_usage = self._usage

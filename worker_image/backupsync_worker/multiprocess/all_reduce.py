@@ -61,9 +61,7 @@ class AllReducer:
         options._timeout = _COLLECTIVE_TIMEOUT
         with delay_connection_errors():
             self._backend = backend_class(store, *group.local_rank, options)
-        self._sum_in_place(
-            torch.zeros(1, device=device)
-        )  # NCCL connects lazily; do it before the first ticket
+        self._sum_in_place(torch.zeros(1, device=device))  # so that NCCL connects before the first ticket
 
     @torch.no_grad()
     def gradients(self, parameters: Sequence[nn.Parameter], factor: float) -> None:

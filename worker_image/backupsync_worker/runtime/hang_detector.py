@@ -7,7 +7,7 @@ The worker exits first, because a pod that is stopped from outside is deleted al
 import logging
 import threading
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, Literal
 
@@ -107,18 +107,12 @@ def format_dump(who: str, dump: str) -> str:
     frames = [traceback.FrameSummary(*frame) for frame in parse_frames(dump)]
     if not frames:
         return f"{who} did not report its stack trace, because it is stopped or waiting for a device"
-    return "".join(
-        [
-            f"{who} (most recent call last):\n",
-            *traceback.format_list(frames[-_SHOWN_FRAMES:]),
-            _summary(frames),
-        ]
-    )
+    shown = "".join(traceback.format_list(frames[-_SHOWN_FRAMES:]))
+    return f"{who} (most recent call last):\n{shown}{_summary(frames)}"
 
 
-def _summary(stack: Iterable[traceback.FrameSummary]) -> str:
+def _summary(frames: list[traceback.FrameSummary]) -> str:
     """Return a line with `HANG_PREFIX` and the innermost frame of the user's code, or else of a library."""
-    frames = list(stack)
     user_frames = [
         frame
         for frame in frames

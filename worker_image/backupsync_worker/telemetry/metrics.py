@@ -76,10 +76,12 @@ class WorkerMetrics:
         self._throttled = self._counter(
             "throttled_seconds", "Time that the worker was throttled by its CPU limit (CFS quota)"
         )
-        self._sent = self._counter("sent_bytes", "Bytes sent to the aggregator and the shards")
-        self._received = self._counter("received_bytes", "Bytes received from the aggregator and the shards")
+        self.sent_bytes = self._counter("sent_bytes", "Bytes sent to the aggregator and the shards")
+        self.received_bytes = self._counter(
+            "received_bytes", "Bytes received from the aggregator and the shards"
+        )
         self._gradients_with = cache(self._gradients.labels)
-        self._joins = self._counter(
+        self.joins = self._counter(
             "joins", "Number of times that the worker has connected to the aggregator, including the first"
         )
 
@@ -113,18 +115,6 @@ class WorkerMetrics:
     def logged(self, name: str, value: float) -> None:
         """Export the latest value of a metric that the user's program logged, as a Prometheus gauge."""
         self._logged.labels(name).set(value)
-
-    def joined(self) -> None:
-        """Count one connection of this worker to the aggregator, whether the first or a reconnection."""
-        self._joins.inc()
-
-    def sent(self, count: int) -> None:
-        """Count bytes that the worker has sent to the aggregator or the shards."""
-        self._sent.inc(count)
-
-    def received(self, count: int) -> None:
-        """Count bytes that the worker has received from the aggregator or the shards."""
-        self._received.inc(count)
 
 
 class MetricsServer:

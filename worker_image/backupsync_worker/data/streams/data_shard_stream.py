@@ -143,7 +143,8 @@ class DataShardStream:
         self._readers = readers
         self._own = own
         self._position = position
-        self._mobility = mobility
+        self.mobility = mobility
+        """Either "movable", or why this worker cannot take over the data shards of others."""
         self._submit = submit
         self._link = link
         self._batching = readers.reader(own).batching
@@ -157,17 +158,12 @@ class DataShardStream:
         worker reads its own data shard and counts the mini-batches itself."""
         self._latest_assign: Assign | None = None
 
-    @property
-    def mobility(self) -> Mobility:
-        """Whether this worker can take over other workers' data shards: "movable", or the reason why not."""
-        return self._mobility
-
     def give_up_other_data_shards(self, why: Mobility = "not-copyable") -> bool:
         """Read only the own data shard from now on, because of `why`. Return False if it already did."""
         if self._readers.opener is None:
             return False
         self._readers.opener = None
-        self._mobility = why
+        self.mobility = why
         return True
 
     def follow_changes(self) -> None:
@@ -182,11 +178,8 @@ class DataShardStream:
     def compare_start(self, saved: StreamStart) -> StartComparison | None:
         """Compare a data shard's first examples with those before; None if it cannot be opened."""
         data_shard = saved.shard
-        if (
-            data_shard is None
-            or self._mobility == "samples"
-            or (data_shard != self._own and self._readers.opener is None)
-        ):
+        can_open = data_shard == self._own or self._readers.opener is not None
+        if data_shard is None or self.mobility == "samples" or not can_open:
             return None
         return self._progress_of(data_shard).compare_start(saved)
 
@@ -225,7 +218,7 @@ class DataShardStream:
 
     def _usable_reads(self, assign: Assign) -> DataShardReads | None:
         reads = assign.data_shards
-        if reads is UNSET or self._mobility == "other-dataset":
+        if reads is UNSET or self.mobility == "other-dataset":
             return None
         are_own = all(batch.shard.index == self._own.index for batch in reads.batches.values())
         return reads if are_own or self._readers.opener is not None else None
@@ -305,8 +298,8 @@ class DataShardStream:
             self._link.send(DataShardBatchRead(ticket, self._position.next_number))
         progress = self._progress_of(self._current)
         progress.reached(ticket)
-        if progress.has_unusable_state and self._mobility == "movable":
-            self._mobility = "unusable-state"
+        if progress.has_unusable_state and self.mobility == "movable":
+            self.mobility = "unusable-state"
 
     def ended(self) -> Ending:
         """Return why the data shard being read has no further mini-batch."""

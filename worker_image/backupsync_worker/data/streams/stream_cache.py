@@ -58,9 +58,7 @@ class BatchCache:
 
     def get(self, key: Hashable) -> StreamExamples | None:
         """Return the examples of the mini-batch that was added under `key`; None if they are not cached."""
-        if key not in self._batches:
-            return None
-        _, examples = self._batches[key]
+        _, examples = self._batches.get(key, (0, None))
         return examples
 
     def add(self, key: Hashable, examples: StreamExamples) -> None:

@@ -48,7 +48,7 @@ class JobLink(NamedTuple):
     """The callbacks through which reading a stream sends messages, warnings and progress to the job."""
 
     send: Callable[[StreamMessage], None]
-    notice: Callable[[reasons.Reason, str, str], None]
+    notice: reasons.Notice
     progress: Callable[[], None]
     """Called during a long read of the stream, to show that the worker does not hang."""
     workers: int
@@ -89,13 +89,12 @@ class StreamProgress:
         """Give the stream's reader the saved state that came with the aggregator's assignment, if any."""
         self.give(assign.stream_state)
 
-    def give(self, state: bytes | UnsetType) -> bool:
-        """Give the reader a saved state to continue from. Return False if it is unset or unusable."""
+    def give(self, state: bytes | UnsetType) -> None:
+        """Give the reader a saved state to continue from, unless it is unset or unusable."""
         snapshot = self.decode(state)
         if snapshot is not None:
             self._given = snapshot
             self._take(self._submit(Exchange(snapshot)).result())
-        return snapshot is not None
 
     def decode(self, state: bytes | UnsetType) -> Snapshot | None:
         """Return None if the state is unset, invalid, unused, or of another seed, batch size or shard."""
@@ -165,7 +164,9 @@ class StreamProgress:
         if report.start is not None:
             self._link.send(StreamStart(report.start, data_shard, report.start_extent))
         if report.snapshot is not None:
-            self._link.send(StreamState(report.snapshot.end, report.snapshot.encode(), index is not None))
+            self._link.send(
+                StreamState(report.snapshot.end, msgpack.encode(report.snapshot), index is not None)
+            )
         if report.was_exact is not None and data_shard is not None:
             self._link.send(DataShardRestored(data_shard, report.was_exact))
         if report.was_exact is False:

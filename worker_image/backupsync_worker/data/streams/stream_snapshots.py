@@ -4,7 +4,7 @@ import hashlib
 import time
 from typing import Any, Final
 
-from msgspec import Struct, msgpack, structs
+from msgspec import Struct, structs
 
 from backupsync.protocol.wire.messages import MAX_STREAM_STATE_BYTES
 from backupsync_worker.data.streams.state_encoding import encode_state, example_bytes
@@ -60,10 +60,6 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """The encoded states of the global generators that the stream has seeded, before `number` is read."""
     seeds_after: bytes = b""
     """Their states after mini-batch `number` was read; empty if the stream has seeded none."""
-
-    def encode(self) -> bytes:
-        """Serialize this saved state of a dataset for the aggregator, which stores it as opaque bytes."""
-        return msgpack.encode(self)
 
 
 def has_state(dataset: Any) -> bool:

@@ -83,10 +83,9 @@ class Agent(LocalElasticAgent):
         self._stop_signal = signal.SIGTERM
         self._was_told_to_stop = False
         """Whether this worker itself was told to stop; False if it only stops with the other workers."""
-        self._step_seconds = step_wait_seconds(
-            spec.run_policy.suspend_grace_seconds, saves_on_sigterm=bool(spec.program.saves_on_sigterm)
-        )
         self._script_saves = bool(spec.program.saves_on_sigterm)
+        grace_seconds = spec.run_policy.suspend_grace_seconds
+        self._step_seconds = step_wait_seconds(grace_seconds, saves_on_sigterm=self._script_saves)
         self._script_resumes = bool(spec.program.resumes)
         self._exit_code: int | None = None
         self._copy = role_of(launch)

@@ -159,13 +159,10 @@ class Supervisor:
             self._state = structs.replace(self._state, phase="Waiting", exit_code=code, message=message)
             _kill_leftover_processes()
             # After an out-of-memory kill, the container runtime reports one however the container ends.
-            if code in _FINAL_CODES or self._is_terminated or self._has_run_out_of_memory():
+            if code in _FINAL_CODES or self._is_terminated or oom_kills() != self._oom_kills:
                 return None
             _log.info("the ranks have ended; this worker waits in case the job restarts them")
             return self._await_next_attempt(link)
-
-    def _has_run_out_of_memory(self) -> bool:
-        return oom_kills() != self._oom_kills
 
     def _start_agent(self, launch: WorkerLaunch, files: RankFiles) -> None:
         _message_file(files).touch()

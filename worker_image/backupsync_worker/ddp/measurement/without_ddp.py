@@ -88,7 +88,7 @@ class StepObserver:
         """How many batches were fetched after a forward pass, with no backward pass since. More than one
         shows that the script is evaluating."""
         self.messages = 0
-        """How many point-to-point sends and receives of torch.distributed the script has made."""
+        """The script's point-to-point sends and receives, which NCCL does not count as collectives."""
         self._messages_before = 0
 
     def backward(self, loss: Tensor, compute: Callable[[], None]) -> None:
@@ -102,10 +102,6 @@ class StepObserver:
             if self._active:
                 with self._guarded():
                     self._after_backward()
-
-    def note_message(self) -> None:
-        """Count a point-to-point send or receive of the script, which NCCL does not count as a collective."""
-        self.messages += 1
 
     def before_loader_start(self) -> None:
         """End the iteration if it is due, so that the loader's start counts towards the next one."""
