@@ -5,7 +5,7 @@ import torch
 from torch import nn, optim
 
 from backupsync.optim.described import build_described
-from backupsync_worker.optimizer.arguments import record_arguments
+from backupsync_worker.optimizer.description import record_arguments
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 
 

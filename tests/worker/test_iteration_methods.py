@@ -11,7 +11,7 @@ from torch import nn
 from backupsync import ProgramError, current_iteration
 from backupsync.protocol.wire.messages import Assign, Commit
 from backupsync_worker.main import train
-from backupsync_worker.optimizer.arguments import record_arguments
+from backupsync_worker.optimizer.description import record_arguments
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.session import _sessions
 from backupsync_worker.training.iteration import Iteration, Step

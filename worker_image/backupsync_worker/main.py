@@ -1,7 +1,9 @@
 """Runs a Program or a training script in a worker process, and maps the outcome to an exit code."""
 
 import logging
+import os
 import re
+import runpy
 import sys
 import traceback
 from contextlib import nullcontext
@@ -14,11 +16,12 @@ from msgspec import structs
 from setproctitle import setproctitle
 
 from backupsync.errors import BackupSyncError, ProgramError, Refused
-from backupsync.protocol.launch_config import WorkerLaunch
+from backupsync.protocol.launch_config import WorkerLaunch, to_environment
 from backupsync.protocol.wire.messages import RefusalCode
 from backupsync.runtime import logs
 from backupsync.runtime.exit_codes import Exit
-from backupsync.runtime.import_path import resolve_links
+from backupsync.runtime.file_status import is_file
+from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.runtime.program_digests import PROGRAM_FILES, user_packages
 from backupsync.runtime.termination_message import OUT_OF_MEMORY, PROGRAM_EXITED, write_termination_message
 from backupsync.spec import JobSpec, ProgramSpec
@@ -35,13 +38,12 @@ from backupsync_worker.connection.membership import RestartRequired, exit_code
 from backupsync_worker.connection.shards import ShardsUnreachable
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.multiprocess.supervisor import SUPERVISOR
-from backupsync_worker.optimizer.arguments import record_arguments
+from backupsync_worker.optimizer.description import record_arguments
 from backupsync_worker.program import Program, build_dataset, build_model, example_lengths, load_program
 from backupsync_worker.runtime.debugging import DEBUGGING, quitting_pdb_raises
 from backupsync_worker.runtime.gil_watchdog import WATCHDOG
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.runtime.program_errors import may_recur, trim_traceback
-from backupsync_worker.runtime.script_launch import prepare_script, run_as_main
 from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.runtime.signals_and_restart import STOP
 from backupsync_worker.session import Session, current, join
@@ -188,11 +190,16 @@ def train(session: Session, program: Program) -> None:
 
 def run_script(launch: WorkerLaunch, spec: ProgramSpec) -> int:
     """Run the user's script, which calls `backupsync_worker.join()` itself, and return the exit code."""
-    path = prepare_script(launch, spec)
+    os.environ.update(to_environment(launch))
+    assert spec.script is not None
+    path = resolve_links(launch.program_directory) / spec.script
+    if not is_file(path):
+        raise ProgramError(f"spec.program.script = {spec.script!r}: there is no file {path}")
+    prepend_import_path(resolve_links(path).parent)
     set_command_line(str(path), spec)
     MISSING_JOIN_CHECK.watch(resolve_links(path))
     try:
-        run_as_main(path)
+        _run_as_main(path)
         session = current()
         if session is not None:
             session.see_out()
@@ -205,6 +212,14 @@ def run_script(launch: WorkerLaunch, spec: ProgramSpec) -> int:
             f"backupsync_worker.join(); {USE_DDP_MODE}" + STARTUP_OUTPUT.suffix
         )
     return _exit_code_after_return(session)
+
+
+def _run_as_main(path: Path) -> None:
+    try:
+        runpy.run_path(str(path), run_name="__main__")
+    except SystemExit as error:
+        if error.code not in (None, 0):
+            raise  # a zero exit is the same as reaching the last line
 
 
 def _exit_code_after_return(session: Session) -> int:

@@ -20,7 +20,7 @@ from backupsync_aggregator.handlers.optimizer_versions import OptimizerVersions
 from backupsync_aggregator.memory_reporter import MemoryReporter
 from backupsync_aggregator.store.memory_estimate import estimate_memory
 from backupsync_aggregator.tensors.model_state import ModelState
-from backupsync_worker.optimizer.arguments import record_arguments
+from backupsync_worker.optimizer.description import record_arguments
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 
 from ..shard.own_optimizers import Careless, Counting, Coupled

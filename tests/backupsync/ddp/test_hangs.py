@@ -11,7 +11,7 @@ from backupsync.protocol.wire.ddp_messages import Counts, Heartbeat, Position
 from backupsync_worker.ddp.measurement import flight_recorder
 from backupsync_worker.ddp.measurement.flight_recorder import interpret
 from backupsync_worker.ddp.measurement.heartbeat import Stillness, position_of
-from backupsync_worker.ddp.measurement.progress import Progress
+from backupsync_worker.ddp.measurement.host_times import Progress
 from backupsync_worker.runtime.stacks import Frame
 
 BUSY = Position(line="data.py, line 7", stack="in load", started={"0": 8})

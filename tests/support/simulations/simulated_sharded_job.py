@@ -24,7 +24,7 @@ from backupsync_aggregator.shard import main as shard_main
 from backupsync_aggregator.shard.server import ShardServer
 from backupsync_worker.connection.membership import Membership, ModelInfo
 from backupsync_worker.connection.shards import ShardedMembership, ShardsUnreachable
-from backupsync_worker.optimizer.arguments import record_arguments
+from backupsync_worker.optimizer.description import record_arguments
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 from backupsync_worker.runtime.signals_and_restart import StopRequest
 from backupsync_worker.telemetry.logged_values import LoggedValues

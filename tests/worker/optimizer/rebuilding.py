@@ -8,7 +8,7 @@ from torch import nn
 
 from backupsync.optim.described import build_described
 from backupsync.protocol.wire.optimizer_description import OptimizerDescription
-from backupsync_worker.optimizer.arguments import record_arguments
+from backupsync_worker.optimizer.description import record_arguments
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer
 
 

@@ -13,11 +13,11 @@ from backupsync.analysis.data_comparison import MIN_REPEATS, DataComparison
 from backupsync.protocol.wire.messages import DataFingerprint, DataShard
 from backupsync.reasons import Notice
 from backupsync_worker.checks.dataset_checks import differs_in_loader, fingerprints_of_copy
+from backupsync_worker.data.batches import DataSource
 from backupsync_worker.data.collate import Collated
 from backupsync_worker.data.fingerprints import fingerprint, has_different_examples
 from backupsync_worker.data.loader_pool import LoaderPool
 from backupsync_worker.data.pickling import pickle_digest
-from backupsync_worker.data.read_checks import DataSource
 from backupsync_worker.data.readers import MapReader, ReadTwice
 from backupsync_worker.data.streams.stream_sampler import TIME_PER_HASH, StreamSample
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything

@@ -27,8 +27,13 @@ from backupsync_worker.checks.batch_hashes import (
     field_hashes,
     fields_of,
 )
-from backupsync_worker.checks.first_pass import DrawnExamples, FirstPass
-from backupsync_worker.checks.loader_passes import LoaderPass, ObservedIterator, iterate_with_indices
+from backupsync_worker.checks.loader_passes import (
+    DrawnExamples,
+    FirstPass,
+    LoaderPass,
+    ObservedIterator,
+    iterate_with_indices,
+)
 from backupsync_worker.checks.validation_loader import ValidationLoader
 from backupsync_worker.runtime.local_rank import SINGLE_PROCESS, LocalRank
 from backupsync_worker.tensors.seeding import Stream, seed_everything, stream_seed

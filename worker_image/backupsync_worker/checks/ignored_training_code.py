@@ -24,6 +24,7 @@ from backupsync.reasons import Notice
 from backupsync.runtime.patches import Function, Patch
 from backupsync.spec import JobSpec
 from backupsync.spec.suggestions import kept_by_ddp_mode
+from backupsync_worker.checks.bytecode_search import receivers_in_running_loops
 from backupsync_worker.checks.manifest_counterparts import (
     KEPT,
     Counterparts,
@@ -31,7 +32,6 @@ from backupsync_worker.checks.manifest_counterparts import (
     is_declarable,
     only_measures,
 )
-from backupsync_worker.checks.running_loops import receivers_in_running_loops
 from backupsync_worker.data.module_settings import nested_codes
 from backupsync_worker.optimizer.description import USE_SCHEDULE
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer

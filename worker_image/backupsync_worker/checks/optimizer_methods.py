@@ -11,8 +11,7 @@ from backupsync.spec import TrainingSpec
 from backupsync.spec.training import Scaling
 from backupsync_worker.checks.bytecode_search import defines, mentions_text, used_attributes
 from backupsync_worker.checks.manifest_counterparts import Difference
-from backupsync_worker.optimizer.arguments import record_arguments
-from backupsync_worker.optimizer.description import refusal
+from backupsync_worker.optimizer.description import record_arguments, refusal
 from backupsync_worker.optimizer.program_optimizer import ProgramOptimizer, optimizers_in
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 

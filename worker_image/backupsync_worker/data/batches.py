@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from itertools import chain, starmap
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Protocol
 
 import torch
 from msgspec import structs
@@ -29,10 +29,9 @@ from backupsync.reasons import Notice
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collate import Collate, Collated, Collator
 from backupsync_worker.data.length_groups import Lengths
-from backupsync_worker.data.loader_pool import LoaderDied
+from backupsync_worker.data.loader_pool import LoaderDied, LoaderPool
 from backupsync_worker.data.order import EpochOrder
 from backupsync_worker.data.prefetching import BatchKey, Prefetcher, number_of
-from backupsync_worker.data.read_checks import COMPARED_EXAMPLES, DataSource, ReadChecks
 from backupsync_worker.data.readers import (
     BLOCK,
     UNREADABLE_INDEX,
@@ -71,6 +70,9 @@ example independently of the others. The test costs one read."""
 _TRIALS: Final = 3
 """How many groups of examples a worker may try, to test whether a dataset's `__getitems__` treats each
 example independently. There are several, since a group may have an unreadable example."""
+_COMPARED_EXAMPLES: Final = 8
+"""How many examples every worker reads twice, to check that the dataset is the same in all workers.
+Augmentation with unseeded randomness rarely leaves so many unchanged."""
 
 
 class EndOfData(Exception):  # noqa: N818 -- a state, not a fault
@@ -90,6 +92,32 @@ class MicroBatch:
     weight: float
     """The micro-batch's fraction of the mini-batch's examples."""
     epoch: int = 0
+
+
+class DataSource(NamedTuple):
+    """The data that one worker process reads."""
+
+    dataset: Any
+    local_rank: LocalRank
+    stream: Any = None
+    """The stream or data shard that the worker reads; None for a map-style dataset."""
+    data_shard: DataShard | None = None
+    uses_state: bool = False
+
+
+class ReadChecks(Protocol):
+    """Looks for mistakes in the data while it is read. `checks/data_checks.py` implements it."""
+
+    def open(self, source: DataSource, *, has_loaders: bool) -> None:
+        """Start checking a newly opened dataset or stream."""
+
+    def after_read(self, number: int, epoch: int, part: Collated, data_shard: DataShard | None) -> None:
+        """Run the due checks on the first micro-batch of mini-batch `number`, counted in any `data_shard`."""
+
+    def check_examples(
+        self, reader: MapReader, task: ReadTwice, pool: LoaderPool | None, *, compares_workers: bool
+    ) -> bool:
+        """Read a few examples twice, and return whether a loader process gets other values."""
 
 
 class Batches:
@@ -400,8 +428,8 @@ class Batches:
         if self._checks is None or not self._is_example_check_due or not isinstance(self._read, MapReader):
             return False
         self._is_example_check_due = False
-        indices = self._sample(0, COMPARED_EXAMPLES) if self._is_first else self.indices(ticket)
-        task = ReadTwice(ticket, tuple(indices[:COMPARED_EXAMPLES]))
+        indices = self._sample(0, _COMPARED_EXAMPLES) if self._is_first else self.indices(ticket)
+        task = ReadTwice(ticket, tuple(indices[:_COMPARED_EXAMPLES]))
         pool = None if self._prefetcher is None else self._prefetcher.pool
         return self._checks.check_examples(self._read, task, pool, compares_workers=self._compares_workers)
 

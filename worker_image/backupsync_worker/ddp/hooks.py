@@ -37,8 +37,7 @@ from backupsync_worker.ddp.graph import (
     tensors_in,
 )
 from backupsync_worker.ddp.measurement.loader_hooks import LoaderHooks
-from backupsync_worker.ddp.measurement.unseen_backward import UnseenBackwardObserver
-from backupsync_worker.ddp.measurement.without_ddp import StepObserver
+from backupsync_worker.ddp.measurement.without_ddp import StepObserver, UnseenBackwardObserver
 from backupsync_worker.ddp.model import READS_ACTIVATIONS, Model, Problem
 from backupsync_worker.ddp.reporter import Reporter
 from backupsync_worker.ddp.separate_copies import SeparateCopyCheck

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from importlib.machinery import SourceFileLoader
+from itertools import takewhile
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, ClassVar, Final, NoReturn
@@ -28,6 +29,7 @@ from backupsync.protocol.launch_config import NODE_VARIABLE, WorkerLaunch, same_
 from backupsync.protocol.wire.ddp_messages import Done, Heartbeat, Position
 from backupsync.protocol.wire.messages import Outcome, Timing
 from backupsync.reasons import Remark
+from backupsync.runtime.file_status import is_file
 from backupsync.runtime.formatting import format_duration
 from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.runtime.tested_torch import untested_torch_warning
@@ -39,7 +41,6 @@ from backupsync_worker.ddp.measurement.heartbeat import RankMonitor
 from backupsync_worker.ddp.measurement.host_times import HostTimes
 from backupsync_worker.ddp.stopping.rank_stop import Activity, RankStop, has_handler
 from backupsync_worker.runtime.own_version.program import OwnVersion
-from backupsync_worker.runtime.script_launch import advising_module
 from backupsync_worker.telemetry.metrics import MetricsServer, WorkerMetrics
 from backupsync_worker.training.slowness_injection import SlownessInjector
 
@@ -410,5 +411,22 @@ def run_script(target: str, argv: Sequence[str], *, module: bool, source: bytes 
     main.__file__ = str(path)
     main.__loader__ = SourceFileLoader("__main__", str(path))
     vars(main)["__builtins__"] = sys.modules["builtins"]
-    with advising_module(path):
+    try:
         exec(compile(path.read_bytes() if source is None else source, path, "exec"), vars(main))  # noqa: S102
+    except ImportError as error:
+        if "no known parent package" in str(error):
+            error.add_note(_advice_to_run_as_module(path))
+        raise
+
+
+def _advice_to_run_as_module(path: Path) -> str:
+    packages = [folder.name for folder in takewhile(_is_package, path.parents)] or ["PACKAGE"]
+    module = ".".join([*reversed(packages), path.stem])
+    return (
+        f"{path.name} uses a relative import, so it must run as a module; in the directory above its "
+        f"package, pass `-m {module}` instead of its path (in a manifest, spec.program.module)"
+    )
+
+
+def _is_package(folder: Path) -> bool:
+    return is_file(folder / "__init__.py")

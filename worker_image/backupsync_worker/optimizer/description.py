@@ -3,6 +3,7 @@
 import functools
 import inspect
 import sys
+import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -19,8 +20,8 @@ from backupsync.protocol.wire.optimizer_description import (
     DescribedOptimizer,
     OptimizerDescription,
 )
+from backupsync.runtime.patches import Patch
 from backupsync.spec.suggestions import kept_by_ddp_mode
-from backupsync_worker.optimizer.arguments import arguments_of, given_values
 from backupsync_worker.tensors.model_layout import tensor_refs
 
 MEMBERS: Final = ("params", "param_names")
@@ -33,6 +34,44 @@ USE_ANOTHER: Final = f"use another optimizer. {kept_by_ddp_mode('optimizer')}"
 _ONLY_GRADIENTS: Final = "but the aggregator and the shards, which step it, have only tensors and gradients"
 _CHOSEN_BY_THE_AGGREGATOR: Final = (*IMPLEMENTATION, "capturable", "differentiable")
 """The arguments of torch's classes that do not change the result, and depend on the device."""
+_calls: Final = weakref.WeakKeyDictionary[Optimizer, tuple[tuple[Any, ...], dict[str, Any]]]()
+
+
+@functools.cache
+def record_arguments() -> None:
+    """Record the arguments of every optimizer from now on. `defaults` often lacks some, or has others."""
+
+    def create(kind: type[Optimizer], /, *arguments: Any, **keywords: Any) -> Optimizer:
+        optimizer = object.__new__(kind)
+        _calls[optimizer] = (arguments, keywords)
+        return optimizer
+
+    Patch.OPTIMIZER_ARGUMENTS.replace(Optimizer, "__new__", staticmethod(create))
+
+
+def _named_arguments(optimizer: Optimizer) -> dict[str, Any] | None:
+    """Return the constructor's arguments by name, except the parameters, or None if any is unknown."""
+    positional, keywords = _calls.get(optimizer, ((), {}))
+    names = _positional_names(type(optimizer))
+    if positional:
+        is_named = len(positional) <= max(len(names), 1)
+        return dict(zip(names[1:], positional[1:], strict=False)) | keywords if is_named else None
+    if names and names[0] in keywords:
+        return {name: value for name, value in keywords.items() if name != names[0]}
+    return None
+
+
+def _positional_names(kind: type[Optimizer]) -> list[str]:
+    """Return the names of a constructor's positional arguments. Its `*args` go to its base class."""
+    names: list[str] = []
+    for base in kind.__mro__:
+        if "__init__" not in vars(base):
+            continue
+        _, *parameters = inspect.signature(vars(base)["__init__"]).parameters.values()
+        names += [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD][len(names) :]
+        if not any(each.kind is each.VAR_POSITIONAL for each in parameters):
+            break
+    return names
 
 
 def refusal(optimizer: Optimizer, fact: str, remedy: str) -> ProgramError:
@@ -96,7 +135,8 @@ def _is_torchs(optimizer: Optimizer) -> bool:
 
 def _check_needs(optimizer: Optimizer) -> None:
     """Refuse an optimizer that was given, or that keeps, an object that exists only in the worker."""
-    for value in (*given_values(optimizer), *vars(optimizer).values()):
+    positional, keywords = _calls.get(optimizer, ((), {}))
+    for value in (*positional, *keywords.values(), *vars(optimizer).values()):
         is_module = isinstance(value, nn.Module) and not isinstance(value, nn.ParameterList)
         if is_module and list(value.parameters()):
             raise refusal(optimizer, f"needs the model, {_ONLY_GRADIENTS}", USE_ANOTHER)
@@ -109,7 +149,7 @@ def _check_needs(optimizer: Optimizer) -> None:
 
 
 def _arguments(optimizer: Optimizer) -> dict[str, Any]:
-    arguments = arguments_of(optimizer)
+    arguments = _named_arguments(optimizer)
     if arguments is None:
         fact = "the arguments of its constructor are unknown"
         remedy = "construct it in optimizer(), with the parameters first and the other arguments by name"

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from backupsync.runtime.signatures import signature_of
 from backupsync_worker.data.example_copies import isolate
-from backupsync_worker.data.streams.hugging_face_threads import HuggingFaceThreads
+from backupsync_worker.data.streams.hugging_face import HuggingFaceThreads
 from backupsync_worker.data.streams.stream_cache import StreamExamples
 from backupsync_worker.data.streams.stream_seeds import StreamSeeds
 from backupsync_worker.data.streams.system_shuffles import seeded_system_shuffles

@@ -15,8 +15,7 @@ from torch.utils.data.dataloader import (
 
 from backupsync.runtime.patches import Function
 from backupsync_worker.ddp.balancing.global_batches import has_usable_sampler
-from backupsync_worker.ddp.measurement.unseen_backward import UnseenBackwardObserver
-from backupsync_worker.ddp.measurement.without_ddp import StepObserver
+from backupsync_worker.ddp.measurement.without_ddp import StepObserver, UnseenBackwardObserver
 from backupsync_worker.ddp.reporter import Reporter
 from backupsync_worker.ddp.training_data import TrainingData
 
