@@ -17,8 +17,7 @@ OBSERVE_VARIABLE = "BACKUPSYNC_OBSERVE"
 PYTHON_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
 MINIMUM_TORCH = (2, 6)
 _LAUNCH_VARIABLE = "BACKUPSYNC_OBSERVED_LAUNCH"
-"""The environment variable in which a rank that BackupSync measures records its torchrun or srun launch. Its
-child processes inherit `RANK`, and tell from this that they are not ranks themselves."""
+"""An observed rank records its launch here, so that its children, which inherit `RANK`, are not observed."""
 _LAUNCHERS = (
     "torchrun",
     "torch.distributed.run",
@@ -29,8 +28,7 @@ _LAUNCHERS = (
     "deepspeed",
     "deepspeed.launcher.launch",
 )
-"""The programs and modules that only start the real training processes. They have a rank variable under srun
-or in a PyTorchJob, but must not be measured as ranks."""
+"""These only start the ranks, although they have a rank variable under srun or in a PyTorchJob."""
 _RANK_VARIABLES = ("RANK", "SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK")
 _STARTS_OWN_RANKS = (
     "its ranks were not started by torchrun, srun or mpirun, but for example with spawn; call "

@@ -12,8 +12,7 @@ from backupsync_worker.connection.warning_sender import NOTE_SENDER
 from backupsync_worker.runtime.stacks import read_stacks
 
 BLOCKED_SECONDS = 10.0
-"""How long a thread that the script left running after training may stay blocked before the worker exits
-without it. This applies only to threads that already ran during training, such as a prefetcher."""
+"""How long the worker's exit waits for a blocked thread that ran during training, such as a prefetcher."""
 _POLL_SECONDS: Final = 0.1
 
 _log = logging.getLogger(__name__)

@@ -31,11 +31,9 @@ MINIMUM_TORCH = (2, 6)
 REQUIREMENTS_VARIABLE = "BACKUPSYNC_REQUIREMENTS"
 """The environment variable that holds `spec.program.requirements` as a JSON list."""
 UNSUITABLE_IMAGE = 78
-"""The exit code for an image whose Python, C library or torch is not supported. It equals
-`Exit.CONFIGURATION`, which fails the job without a retry."""
+"""It equals `Exit.CONFIGURATION`, which fails the job without a retry."""
 INSTALLATION_FAILED = 70
-"""The exit code for a failed `pip install`. It equals `Exit.BROKEN`, after which the worker is retried, since
-the package index may only be down for a while."""
+"""It equals `Exit.BROKEN`, after which the worker is retried, as the index may be down for a while."""
 SERVER_MODULES = {
     "BACKUPSYNC_AGGREGATOR": "backupsync_aggregator",
     "BACKUPSYNC_SHARD": "backupsync_aggregator.shard",
@@ -50,8 +48,7 @@ _CREDENTIALS = re.compile(r"(://)[^\s/]+(?=@)|([?&][\w.-]+=)[^\s&'\"]+")
 _INDEX_PATH = re.compile(r"https?://[^\s/]+/(\S+?)/simple\b")
 """The part of an index's address in which some hosts expect a token."""
 _ERROR_CHARACTERS = 1200
-"""How many characters of a failed pip's output go into the container's termination message, which must also
-have room for BackupSync's own text."""
+"""How much of pip's output goes into the termination message, which also needs room for our own text."""
 
 
 def main() -> NoReturn:
@@ -151,7 +148,6 @@ def _create_virtual_environment(directory: Path) -> Path:
 
 
 def _install_backupsync(here: Path, packages: Path, dependencies: str) -> None:
-    """Install BackupSync and each missing or outdated dependency from the wheels in `here`, or exit."""
     import zipfile  # noqa: PLC0415
 
     # Unpacked, because pip would keep another build of the same version that the image may contain.
@@ -340,7 +336,6 @@ def _say(message: str) -> None:
 
 
 def _fail(code: int, message: str) -> NoReturn:
-    """Write the message to the log and as the container's termination message, and exit."""
     _say(message)
     path = Path(os.environ.get("BACKUPSYNC_TERMINATION_LOG") or "/dev/termination-log")
     if path.exists():

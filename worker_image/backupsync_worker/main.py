@@ -56,8 +56,7 @@ from backupsync_worker.training.forward_overlap import ForwardAbandoned
 from backupsync_worker.training.loss_weights import loss_and_weight
 
 _RESERVED_CODES: Final = (Exit.RESTART, Exit.FENCED)
-"""The exit codes after which a worker is restarted without counting as a crash. A user's program that exits
-with one would be restarted forever, so that is reported as a crash instead."""
+"""A program that exits with one of these would be restarted forever, so that is reported as a crash."""
 _NO_GROUP: Final = re.compile(
     r"process group has not been initialized|environment variable (RANK|WORLD_SIZE|MASTER_ADDR) expected"
     r"|^'((LOCAL_)?(RANK|WORLD_SIZE)|MASTER_ADDR|MASTER_PORT)'$"
@@ -223,7 +222,6 @@ def _run_as_main(path: Path) -> None:
 
 
 def _exit_code_after_return(session: Session) -> int:
-    """Return the exit code for a program that returned. Returning before the job ends is a failure."""
     if session.exit_code is None:
         # A restart would do the same again, one gradient at a time.
         return _fail(
@@ -236,7 +234,6 @@ def _exit_code_after_return(session: Session) -> int:
 
 
 def _exit_code_for_error(error: BaseException) -> int:
-    """Report the exception that has ended the worker, and return the process's exit code for it."""
     match error:
         case SystemExit():
             return _exit_code_for_system_exit(error)
@@ -300,7 +297,6 @@ def _exit_code_for_system_exit(error: SystemExit) -> int:
 
 
 def _fail(code: int, message: str, cause: BaseException | None = None) -> int:
-    """Log `message` and any traceback, write both as the termination message, and return `code`."""
     if cause:
         cause = trim_traceback(cause)
     _log.error("%s", message, exc_info=cause)

@@ -108,7 +108,6 @@ def load_model(
 
 
 def _read_spec(manifest: Path, settings: Mapping[str, Any]) -> JobSpec:
-    """Return the spec with `settings`. Raises BackupSyncError if it is invalid or names no `Program`."""
     overrides = tuple(
         Override.of(field, os.fspath(value) if isinstance(value, os.PathLike) else value)
         for field, value in settings.items()
@@ -163,7 +162,6 @@ def _read_checkpoint(
 
 
 def _read_file(file: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Return the tensors and the metadata of a safetensors file. Raises CheckpointError."""
     if not is_file(file):
         raise CheckpointError(
             f"{file}: is not a file; name a model file such as {MODEL}, which a job writes into "
@@ -226,12 +224,7 @@ def _shadows(name: str, module: ModuleType, directory: Path) -> bool:
 def _load_weights(
     model: nn.Module, spec: JobSpec, file: Path, saved: Mapping[str, Tensor], digests: Mapping[str, str]
 ) -> None:
-    """Load the `saved` tensors of a job's model file into the model.
-
-    If the file leaves out the frozen parameters, the model's own are checked against the `digests` of
-    those that the job trained with (empty if the file has none), and loaded from the job's starting
-    weights if necessary. Raises CheckpointError if the file does not fit the model.
-    """
+    """Load the `saved` tensors. Frozen parameters that they leave out must have the job's `digests`."""
     places = tensor_refs(model)
     tensors = KeyTranslator(name for place in places for name in place.names).translate(saved)
     local = []
@@ -259,7 +252,6 @@ def _match(places: Collection[TensorRef], digests: Mapping[str, str]) -> bool:
 
 
 def _require_fit(file: Path, places: Collection[TensorRef], tensors: Mapping[str, Tensor]) -> None:
-    """Raise CheckpointError unless the file's `tensors` match the model's (`places`) in name and shape."""
     problems = [problem for place in places if (problem := _misfit(place, tensors))]
     known = {name for place in places for name in place.names}
     problems += [f"the model has no {name}" for name in tensors if name not in known]
@@ -272,7 +264,6 @@ def _require_fit(file: Path, places: Collection[TensorRef], tensors: Mapping[str
 
 
 def _misfit(place: TensorRef, tensors: Mapping[str, Tensor]) -> str:
-    """Say why a file's `tensors` have no usable value for `place`, or return ""."""
     names = [name for name in place.names if name in tensors]
     if not names:
         return f"the file lacks {place.names[0]}"
@@ -298,11 +289,7 @@ def _copy(value: Tensor, place: TensorRef) -> None:
 
 
 def _load_starting_weights(model: nn.Module, spec: JobSpec, file: Path) -> None:
-    """Load the weights that the job started from, if any, since they may include the frozen parameters.
-
-    They are looked for next to `file`, the model's file or checkpoint, and then where `spec` says.
-    Raises CheckpointError if they are missing.
-    """
+    """Load any starting weights, for their frozen parameters, from beside `file` or where `spec` says."""
     field = source_field(spec)
     if field is None:
         return

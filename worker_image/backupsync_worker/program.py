@@ -19,8 +19,7 @@ from backupsync_worker.runtime.program_errors import is_transient
 from backupsync_worker.tensors.seeding import seed_everything
 
 _NOT_WRAPPED: Final = (ProgramError, MemoryError, torch.OutOfMemoryError)
-"""Exceptions that are not wrapped in a ProgramError when importing or creating the user's program raises
-them: they are already clear, or not the program's fault."""
+"""These are not wrapped in a ProgramError, as they are already clear, or not the program's fault."""
 _REQUIRED_METHODS: Final = ("model", "dataset", "loss")
 
 _NO_PYTHON_FILES: Final = (

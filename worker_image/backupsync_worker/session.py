@@ -50,8 +50,7 @@ from backupsync_worker.training.worker_loop import WorkerLoop
 __all__ = ["Iteration", "Session", "current", "current_iteration", "finish", "join", "log"]
 
 _MAX_EMPTY_LOOPS: Final = 10_000
-"""How often a script may start `for ... in session` after its job has ended, before it is made to exit. Such
-loops are empty, and the limit is high enough for any remaining epochs."""
+"""How often a script may start its loop after the job has ended. It is enough for any remaining epochs."""
 
 _log = logging.getLogger(__name__)
 
@@ -105,12 +104,10 @@ class Session:
         """The threads that were running when the training loop ended, such as the script's prefetchers."""
         self.closed = False
         self.program: object = None
-        """The `Program` that this session trains, if any."""
         self.optimizer: ProgramOptimizer | None = None
         """That program's own optimizer; None if the job has the manifest's."""
         self.custom_loop = True
-        """Whether the script has its own loop, and so may read its model after `push`. If not, as for a
-        `Program`, parameters in shared memory are updated in place."""
+        """Whether the script may read its model after `push`, so parameters must not change in place."""
         if cpu_warning is not None and not self._process:
             self.notice(cpu_warning.reason, cpu_warning.fact, cpu_warning.remedy)
 

@@ -17,9 +17,7 @@ _WHOLE_BATCHES: Final = 4
 _WHOLE_EXAMPLES: Final = 16
 """How many examples those mini-batches must hold. Two shuffles of a tiny dataset may begin alike."""
 _FIELD_BATCHES: Final = 16
-"""In how many distinct batches one field, such as the labels, must match in order between two workers before
-the job warns that they train on the same data. That is more than for whole batches, since a single field
-matches by chance more easily."""
+"""The same for a single field, such as the labels, which matches by chance more easily."""
 _MAX_BATCHES: Final = 64
 """How many of a process's first mini-batches are hashed. After them, the check costs nothing."""
 _SAMPLED_ELEMENTS: Final = 4096

@@ -57,7 +57,6 @@ def mentions_text(text: str, program: object, methods: Iterable[str], objects: I
 def _reached(
     program: object, methods: Iterable[str], objects: Iterable[object], unless_called: Collection[str]
 ) -> Iterator[tuple[FunctionType, set[str]]]:
-    """Yield each function that is reached, with the attributes that it reads."""
     kinds = {type(each) for each in objects}
     packages = {
         base.__module__.partition(".")[0] for kind in (type(program), *kinds) for base in kind.__mro__

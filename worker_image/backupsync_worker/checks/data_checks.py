@@ -23,24 +23,19 @@ from backupsync_worker.data.streams.stream_sampler import TIME_PER_HASH, StreamS
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
 
 FIRST_BATCHES: Final = MIN_REPEATS + 1
-"""How many of its first batches a worker hashes to detect a dataset that keeps yielding the same batch. That
-is just enough to trigger the warning."""
+"""How many of its first batches a worker hashes: just enough to warn of a dataset that repeats one batch."""
 LATER_BATCHES: Final = 2
 BATCH_INTERVAL_SECONDS: Final = 10.0
-"""The shortest time between two checks for a dataset that has got stuck and repeats one batch. Each check
-hashes `LATER_BATCHES` consecutive batches."""
+"""The shortest time between two later checks, each of which hashes `LATER_BATCHES` consecutive batches."""
 _STREAM_READS: Final = 100
-"""The number of mini-batches after which a worker checks whether the program has changed its iterable
-dataset, of which a loader process reads a copy. Such a change has usually happened by then. The check comes
-sooner if an epoch ends."""
+"""After this many mini-batches or an epoch, a program that changes its stream has usually done so."""
 _STREAM_CHANGED: Final = (
     reasons.DATA_SET_UNSEEN,
     "the program has changed its stream during training, but the loader process reads a copy from the start",
     "if the change matters, as for a replay buffer, set spec.training.loader.workers to 0",
 )
 _NUMBERS: Final = 2**62
-"""The exclusive limit for a batch's number in a message to the aggregator; larger numbers wrap around. With
-`minBatchSize`, a mini-batch's number also encodes its size, and may be nearly this large."""
+"""Larger numbers wrap around in a message. With `minBatchSize`, a ticket may be nearly this large."""
 
 
 class DataChecks:
@@ -58,8 +53,7 @@ class DataChecks:
         self._source: DataSource | None = None
         self._last_serial = 0
         self._own_reads = DataComparison()
-        """Compares the hashes from this worker's repeated reads of its data shard, which should be equal. No
-        other worker reads that shard, so the aggregator cannot compare them between workers."""
+        """Compares repeated reads of this worker's data shard, which no other worker reads."""
         self._batches_due = FIRST_BATCHES
         self._hashed_batches = 0
         self._next_batches_at = 0.0
@@ -142,10 +136,7 @@ class DataChecks:
     def check_examples(
         self, reader: MapReader, task: ReadTwice, pool: LoaderPool | None, *, compares_workers: bool
     ) -> bool:
-        """Read a few examples twice, and return whether a loader process gets other values.
-
-        With `compares_workers`, their hashes are compared with those of other workers.
-        """
+        """Read a few examples twice, and return whether a loader process gets other values."""
         if pool is not None:
             send = self._send if compares_workers else None
             return differs_in_loader(pool, reader, task, send, self._warn_once)

@@ -47,8 +47,7 @@ _MAX_HASHED_PER_PUSH: Final = 64
 """How many mini-batches are hashed between two pushes, which bounds the cost for a long evaluation."""
 _original_iter: Final = DataLoader.__iter__
 _shared: list[bool] = []
-"""Non-empty within `shared_loader_seed()`, where DataLoaders get no seed per process, because every worker
-must read the same data."""
+"""Non-empty within `shared_loader_seed()`."""
 
 
 class _Draw(NamedTuple):
@@ -82,7 +81,6 @@ class DataLoaderCheck:
         notice: Notice,
         send: Callable[[OwnBatches | OwnExamples], None],
     ) -> None:
-        """`process` is this one's index in its worker."""
         self._training = spec.training
         self._workers = spec.aggregation.workers
         self._processes = spec.worker.process_count
@@ -161,7 +159,6 @@ class DataLoaderCheck:
         return examples_per_push * self._training.accumulate * self._processes
 
     def _note_divided_loaders(self, push: _Push) -> None:
-        """Note the loaders that give a program which knows its rank more than `batchSize` examples."""
         if not self.knows_rank:
             return
         examples: Counter[LoaderPass] = Counter()

@@ -17,22 +17,17 @@ from backupsync_worker.data.readers import MapReader, ReadTwice, TwoReads
 from backupsync_worker.tensors.references import reachable
 
 _LOADER_EXAMPLES: Final = 4
-"""How many examples both the worker and a loader process read, to check that they get the same values. They
-are few, because the first step waits for the worker's reads."""
+"""How many examples the worker compares with a loader process. They are few, as the first step waits."""
 _COMMON_TICKET: Final = -1
-"""The made-up mini-batch index from which random generators are seeded when workers read a few examples to
-check that their datasets agree. All workers thus use the same random numbers for those reads."""
+"""The ticket that seeds these reads, so that all workers use the same random numbers."""
 FOLLOWED_EXAMPLES: Final = 2
-"""For how many examples that change with every read a worker reports a hash of many reads, to detect a
-dataset that modifies them in place. One is too few, as a worker may have trained on it already."""
+"""How many changing examples are read many times. One is too few, as a worker may have trained on it."""
 REPEATED_READS: Final = 16
-"""The most times that an example which changes between reads is read, to tell a dataset that modifies it in
-place from random augmentation. A random coin flip alternates that long in two workers only once in 2**31
-times."""
+"""The most reads of such an example. A random coin flip alternates that long in two workers only once in
+2**31 times."""
 MIN_SETTLING_VALUES: Final = 4
-"""How many distinct values an example must go through in repeated reads, before it stops changing, to count
-as modified in place by the dataset. Repeated division in place ends at a fixed value, whereas rare
-augmentation hardly gives so many other values first."""
+"""An example that stops changing after so many values was modified in place. Repeated division ends at a
+fixed value, whereas rare augmentation hardly gives so many others first."""
 
 
 def fingerprints_of_copy(reader: MapReader, indices: tuple[int, ...]) -> list[DataFingerprint]:
@@ -41,11 +36,7 @@ def fingerprints_of_copy(reader: MapReader, indices: tuple[int, ...]) -> list[Da
 
 
 def _fingerprints_of(reader: MapReader, indices: tuple[int, ...]) -> list[DataFingerprint]:
-    """Read the examples at `indices` twice, and return their hashes for comparison between workers.
-
-    If the two reads differ, the result describes how the examples change instead. Call it after a first read,
-    in which a dataset may set itself up.
-    """
+    """Hash the examples, or how they change. A dataset may set itself up in a read, so one must precede."""
     first, second = reader(ReadTwice(_COMMON_TICKET, indices))
     if first == second:
         by_index = zip(indices, first, strict=True)
@@ -59,11 +50,9 @@ def _fingerprints_of(reader: MapReader, indices: tuple[int, ...]) -> list[DataFi
 
 
 def _history_of(reader: MapReader, index: int) -> DataFingerprint | None:
-    """Read one example many times, and return a hash of all reads if it seems to be modified in place.
+    """Return a hash of many reads of one example, if it seems to be modified in place.
 
-    Returns None if two consecutive reads are equal, unless the example has gone through several values and
-    then keeps the last. Unseeded random augmentation may keep changing it too, but then no other reader gets
-    the same hash.
+    Unseeded random augmentation may keep changing it too, but then no other reader gets the same hash.
     """
     ticket = _COMMON_TICKET - index  # or all examples would get the same random augmentation
     reads = (fingerprint(reader.read_aside(ticket, (index,)), whole=True) for _ in range(REPEATED_READS))

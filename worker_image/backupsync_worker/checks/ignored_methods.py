@@ -106,7 +106,6 @@ class _MethodCheck:
         return name in used_attributes(self._program, methods, objects, unless_called)
 
     def _collators(self) -> Iterator[str]:
-        """Yield the names of the `collate_fn` methods of a program without `collate`, and of its datasets."""
         if getattr(self._program, "collate", None) is None:
             for owner in (self._program, *self._datasets):
                 # A DataLoader in place of a dataset has its own error.
@@ -114,7 +113,6 @@ class _MethodCheck:
                     yield f"{type(owner).__name__}.collate_fn()"
 
     def differences(self) -> Iterator[Difference]:
-        """Yield what the program's unused methods, and the optimizers that it keeps, would do otherwise."""
         if self._optimizer is None:
             yield from overridden_methods(self._program, self._is_used)
         ignored = {name: _COLLATE for name in self._collators() if not self._is_used("collate_fn")}
@@ -165,7 +163,6 @@ class _MethodCheck:
         return None
 
     def _is_for_model(self, value: object) -> bool:
-        """Whether `value` is an optimizer or a scheduler for the job's model."""
         if (optimizer := _optimizer_of(value)) is None:
             return False
         held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
@@ -213,7 +210,6 @@ class _MethodCheck:
 
 
 def _optimizer_of(value: object) -> Optimizer | None:
-    """Return an optimizer itself, or that of a scheduler from any library."""
     if isinstance(value, Optimizer):
         return value
     optimizer = inspect.getattr_static(value, "optimizer", None)

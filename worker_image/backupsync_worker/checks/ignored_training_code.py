@@ -52,11 +52,9 @@ _HOOKS: Final = (
     "lr_scheduler_step",
     "transfer_batch_to_device",
 )
-"""The name prefixes of the hooks that a Lightning Trainer calls during training. A model that overrides one
-but trains without a Trainer gets a warning."""
+"""The prefixes of the hooks that a Lightning Trainer calls during training."""
 _NOT_TRAINING: Final = ("validation_", "test_", "predict_", "on_validation_", "on_test_", "on_predict_")
 _NAMED_PARAMETERS: Final = 5
-"""How many parameters a warning lists."""
 _SCALED: Final = "backupsync_scaled"
 """The key in the metadata of an autograd node that marks it as a GradScaler's multiplication."""
 
@@ -143,8 +141,7 @@ class IgnoredCodeCheck:
         self._refusal: ProgramError | None = None
         self._parameters = {id(parameter): parameter for parameter in model.parameters()}
         self._rates: weakref.WeakKeyDictionary[Optimizer, list[float]] = weakref.WeakKeyDictionary()
-        """The latest learning rates of each of the program's optimizers. The list is empty for an optimizer
-        of another model."""
+        """The latest learning rates of each of the program's optimizers; none for that of another model."""
         self._compared_schedulers: dict[int, Any] = {}
         self._reached: set[int] = set()
         """The ids of the parameters that the latest loss depends on; empty if its graph was not searched."""
@@ -232,7 +229,6 @@ class IgnoredCodeCheck:
                     self.on_scheduler_step(receiver)
 
     def _report_ungrouped(self) -> None:
-        """Warn of trainable parameters that the program's optimizer lacks, also once they are unfrozen."""
         ungrouped = {} if self._optimizer is None else self._optimizer.ungrouped
         if names := [name for parameter, name in ungrouped.items() if parameter.requires_grad]:
             more = f" and {len(names) - _NAMED_PARAMETERS} more" if len(names) > _NAMED_PARAMETERS else ""
@@ -277,7 +273,6 @@ class IgnoredCodeCheck:
             )
 
     def _model_parameters_of(self, optimizer: Any) -> list[Tensor]:
-        """Return those of `optimizer`'s parameters that belong to the model that the job trains."""
         groups = getattr(optimizer, "param_groups", ())
         return [p for group in groups for p in group["params"] if id(p) in self._parameters]
 
@@ -399,7 +394,6 @@ def install_torch_hooks() -> None:
 
 
 def _divisor_of(loss: Any) -> float | None:
-    """Return the divisor if the last operation on the loss was a division by a scalar, and else None."""
     operation = getattr(loss, "grad_fn", None)
     if operation is None or not operation.name().lower().startswith("div"):
         return None

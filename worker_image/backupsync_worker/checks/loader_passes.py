@@ -64,7 +64,6 @@ class LoaderPass:
 
 
 def _is_sized(dataset: Any) -> bool:
-    """Whether a dataset is map-style and has a length."""
     return isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset)
 
 
@@ -149,7 +148,6 @@ class FirstPass:
     """Reports a process's examples up to its share of an epoch, after which they rightly repeat."""
 
     def __init__(self, process: int, processes: int, send: Callable[[OwnExamples], None]) -> None:
-        """`process` is this one's index in its worker, and `processes` counts those of the whole job."""
         self._process = process
         self._processes = processes
         self._send = send

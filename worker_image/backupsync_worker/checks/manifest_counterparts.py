@@ -53,8 +53,6 @@ class StandInOptimizer(SGD):
 
 
 class _Settings(NamedTuple):
-    """The optimizer class and the arguments of one of the manifest's parameter groups."""
-
     field: str
     kind: str
     arguments: dict[str, Any]
@@ -69,7 +67,6 @@ class Counterparts:
 
     @cached_property
     def _names(self) -> dict[int, list[str]]:
-        """The names of each of the model's parameters, by its `id`."""
         names: dict[int, list[str]] = {}
         for name, tensor in self._model.state_dict(keep_vars=True).items():
             if isinstance(tensor, nn.Parameter):
@@ -418,7 +415,6 @@ def _of_arguments(what: str, scheduler: Any, declared: Mapping[str, Any]) -> Ite
 
 
 def _as_manifest(scheduler: Any) -> str:
-    """Return the value of `spec.training.schedule` for a scheduler in YAML, with gaps for the unknown."""
     kind = type(scheduler).__name__
     if not is_declarable(scheduler):
         return "{name: …}"

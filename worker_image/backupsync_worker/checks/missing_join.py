@@ -25,11 +25,9 @@ from backupsync.runtime.program_digests import is_user_file
 from backupsync_worker.connection.warning_sender import NOTE_SENDER
 
 _CALLS_OF_A_LOOP: Final = 3
-"""After this many `backward()` and `optimizer.step()` calls before `join()`, the script is taken to be
-training on its own. Initializing lazy modules takes two."""
+"""So many calls of `backward()` and `step()` are training. Initializing lazy modules takes two."""
 _WARM_UP_SECONDS: Final = 2.0
-"""How long a script that seems to train on its own still has to call `join()`, before the job warns. It may
-only be warming up."""
+"""How long such a script still has to call `join()` before the job warns. It may only be warming up."""
 _DYNAMIC_IMPORT: Final = re.compile(rb"importlib|__import__|runpy|\bexec\(|hydra|pickle")
 USE_DDP_MODE: Final = (
     "to run a torchrun script unchanged, use DDP mode: set spec.program.ddp: true, or pass the script to "
@@ -49,8 +47,7 @@ class MissingJoinCheck:
         self._script = Path()
         self._refusal = ""
         self._timer: threading.Timer | None = None
-        """The timer after which a script that trains without joining is reported. It is created only when
-        needed, as Python 3.13.0 cannot start a thread that was created before a fork."""
+        """It is created only when needed, as Python 3.13.0 cannot start a thread from before a fork."""
         self._hook: RemovableHandle | None = None
         self._backward: Any = None
         self._patch = ExitStack()
@@ -143,7 +140,6 @@ def _sources_of(name: str) -> list[Path]:
 
 
 def _imports_in(source: bytes) -> list[str]:
-    """Return the top-level names that `source` imports, also within functions."""
     names = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):

@@ -39,8 +39,7 @@ class UnreadArgumentsCheck:
         self._notice = notice
         self._is_only_process = spec.aggregation.total * spec.worker.process_count == 1
         self.args_read = spec.program.script is None or not spec.program.args
-        """Whether the script has read `session.args`. It starts as True if there are none, and for a Program,
-        which receives them in its constructor."""
+        """Whether the script has read `session.args`, or has no need to."""
 
     def check_at_first_step(self) -> None:
         """Warn if `spec.program.argv` or `args` is set, but the program's source seems not to read it."""

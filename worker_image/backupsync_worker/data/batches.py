@@ -56,20 +56,16 @@ from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng
 
 _FATAL: Final = (ProgramError, MemoryError, torch.OutOfMemoryError, LoaderDied)
-"""The errors for which a mini-batch is never skipped, because any other mini-batch would raise them too."""
+"""The errors for which a mini-batch is never skipped, because any other would raise them too."""
 _MAX_UNREADABLE: Final = 4
-"""How many different mini-batches in a row may be skipped as unreadable before the worker tests whether any
-example of the dataset can be read."""
+"""How many mini-batches in a row may be skipped before the worker tests whether any example is readable."""
 _PROBES: Final = 8
-"""How many random examples are tried after mini-batches have failed, to tell bad examples from an unreadable
-dataset. One must be readable. Even with a fifth of the examples bad, all eight fail only once in 400,000
-times."""
+"""How many random examples that test tries. Even with a fifth of the examples bad, all eight fail only once
+in 400,000 times."""
 _TRIAL_EXAMPLES: Final = 32
-"""The most examples that a worker reads at the start, to test whether a dataset's `__getitems__` treats each
-example independently of the others. The test costs one read."""
+"""The most examples with which a worker tests whether `__getitems__` treats each one independently."""
 _TRIALS: Final = 3
-"""How many groups of examples a worker may try, to test whether a dataset's `__getitems__` treats each
-example independently. There are several, since a group may have an unreadable example."""
+"""How many groups of examples that test may try, since a group may have an unreadable example."""
 _COMPARED_EXAMPLES: Final = 8
 """How many examples every worker reads twice, to check that the dataset is the same in all workers.
 Augmentation with unseeded randomness rarely leaves so many unchanged."""
@@ -90,7 +86,6 @@ class MicroBatch:
     data: Any
     examples: int
     weight: float
-    """The micro-batch's fraction of the mini-batch's examples."""
     epoch: int = 0
 
 
@@ -168,8 +163,7 @@ class Batches:
         self._checks = checks
         self._balanced = balanced
         self._step_size = batch_size
-        self._batch_size = batch_size * steps
-        """The examples of one ticket, over all local steps."""
+        self._batch_size = batch_size * steps  # over all local steps
         self._micro_batch_size = max(1, batch_size // (micro_batches * local_rank.processes))
         self._progress = progress
         self._notice = notice
@@ -199,10 +193,8 @@ class Batches:
         # Start now: it takes seconds, and an unpicklable dataset should be reported early.
         self._prefetcher = self._start_prefetcher(pin_for) if self._loader.workers else None
         self._ranges: Mapping[int, ExampleRanges] = {}
-        self._epoch = 0
-        """The latest pass over the dataset for which a mini-batch was requested, counted from 0."""
+        self._epoch = 0  # the latest that was requested
         self._latest: BatchKey = 0
-        """The mini-batch that was requested last."""
         self._is_first = reading == "first"
         self._is_example_check_due = True
         self._compares_workers = self._is_first and total * local_rank.processes > 1
@@ -210,11 +202,8 @@ class Batches:
         self._has_read = False
         self._may_need_whole = self.length is not None and has_own_getitems(dataset)
         self._in_blocks: bool | None = None if self._may_need_whole else True
-        """Whether examples are read in slices of `BLOCK` examples, each with its own random seed, rather than
-        by passing whole micro-batches to the dataset's `__getitems__`. None until a trial read has decided
-        that."""
-        self._unreadable: set[int] = set()
-        """The tickets that could not be read since the last successful read."""
+        """Whether to read blocks, and not whole micro-batches; None until a trial read has decided."""
+        self._unreadable: set[int] = set()  # the tickets since the last successful read
         self._order = EpochOrder(self.length or 0, seed)
         self._lengths = lengths
         self._grouping: LengthGrouping | None = None
@@ -286,9 +275,8 @@ class Batches:
     def begin(self, *, job_has_trained: bool, may_have_changed: bool = False) -> None:
         """Start the checks of the dataset before the first mini-batch is read; later calls do nothing.
 
-        `may_have_changed` means that the user's script may have modified the dataset since it handed it over,
-        so the loader processes need a new copy. A stream that was split wrongly fails the job: with a
-        ProgramError, unless the job is under way.
+        `may_have_changed` means that the script may have modified the dataset since it handed it over. A
+        stream that was split wrongly fails the job: with a ProgramError, unless the job is under way.
         """
         if self._has_begun:
             return
@@ -307,10 +295,7 @@ class Batches:
             self._checks.open(self._source, has_loaders=self._prefetcher is not None)
 
     def set_order(self, kind: OrderKind, grouping: LengthGrouping | None = None) -> None:
-        """Set how a map-style dataset is shuffled, and whether it is grouped by length.
-
-        If that changes the order, prefetched mini-batches are dropped.
-        """
+        """Set how a map-style dataset is shuffled and grouped. A change drops the prefetched mini-batches."""
         was_keyed = self.is_keyed
         self._order.kind = kind
         if self.is_keyed == was_keyed and grouping == self._grouping:
@@ -355,7 +340,6 @@ class Batches:
         return dict(zip(self.indices(ticket), positions, strict=True)).get(index)
 
     def _epoch_of(self, ticket: int) -> int:
-        """Return the epoch of the first example in the mini-batch with index `ticket`."""
         assert self.length is not None
         if ranges := self._ranges.get(ticket):
             start, _ = ranges[0]
@@ -420,14 +404,11 @@ class Batches:
         return batches
 
     def _check_examples(self, ticket: int) -> bool:
-        """Once, check that a map-style dataset gives the same few examples in two reads and in all processes.
-
-        Returns whether a loader process gets other values than the worker. A replacement of the worker checks
-        only examples of that one, so that an example that crashes a worker cannot crash its replacements too.
-        """
+        """Once, check a few examples. Return whether a loader process gets other values than the worker."""
         if self._checks is None or not self._is_example_check_due or not isinstance(self._read, MapReader):
             return False
         self._is_example_check_due = False
+        # A replacement checks only its own examples, so that one which crashes a worker cannot crash it too.
         indices = self._sample(0, _COMPARED_EXAMPLES) if self._is_first else self.indices(ticket)
         task = ReadTwice(ticket, tuple(indices[:_COMPARED_EXAMPLES]))
         pool = None if self._prefetcher is None else self._prefetcher.pool
@@ -521,7 +502,6 @@ class Batches:
         return (has_worked or is_from_example) and self._has_usable_example(ticket)
 
     def _has_usable_example(self, ticket: int) -> bool:
-        """Whether any of a few random examples can be read, collated and moved to the device."""
         for index in self._sample(ticket, _PROBES):
             with suppress(Exception), fork_rng():
                 examples = self._read_block(Task(ticket, 0, (index,))) if self._in_blocks else [index]
@@ -547,11 +527,7 @@ class Batches:
         self.close()
 
     def _collated(self, key: BatchKey, next_keys: Sequence[BatchKey]) -> list[Collated] | None:
-        """Read and collate the mini-batch `key`, and return its micro-batches.
-
-        The result is [] if a stream has ended. None means that the call must be repeated: a stream has not
-        been read up to the mini-batch yet, or the loader processes could not pickle their result.
-        """
+        """Return a mini-batch's micro-batches, [] at a stream's end, or None if the call must be repeated."""
         number = number_of(key)
         if self.batches_per_epoch is not None:
             epoch, _ = self._locate(batch_index(number) if number in self._ranges else number)

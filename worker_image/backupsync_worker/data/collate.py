@@ -27,7 +27,6 @@ class Collated(NamedTuple):
     data: Any
     examples: int
     share: float = 1.0
-    """The micro-batch's fraction of the mini-batch's examples."""
     stream_epoch: int = 0
     samples: tuple[StreamSample, ...] = ()
 
@@ -46,9 +45,7 @@ class Collator:
     def __call__(self, ticket: int, blocks: Sequence[Any]) -> list[Collated] | None:
         """Split the examples into micro-batches and collate each, or raise ProgramError if torch cannot.
 
-        `blocks` are the lists of examples as they were read, or micro-batches from the dataset's
-        `__getitems__` (`Fetched`). Returns None if a block is None, which means that a streamed dataset has
-        not been read that far yet.
+        `blocks` are lists of examples, or `Fetched` micro-batches. Returns None if a stream is still behind.
         """
         if any(block is None for block in blocks):
             return None
@@ -71,8 +68,7 @@ class Collator:
     def own_parts(self, examples: list[Any]) -> list[tuple[list[Any], int, int]]:
         """Split the examples of a mini-batch into micro-batches, and return this process's.
 
-        Each is a tuple of its examples, how many of them count (0 if it is only padding), and the size of its
-        mini-batch.
+        Each has its examples, how many of them count (0 if it is padding), and the size of its mini-batch.
         """
         size = self.step_size
         if self.parts == self.local_rank.processes == 1 and 0 < len(examples) <= size:
@@ -95,7 +91,6 @@ def is_default_extended() -> bool:
 
 
 def _split(examples: list[Any], parts: int) -> list[list[Any]]:
-    """Split `examples` in order into `parts` nearly equal lists, or into fewer if some would be empty."""
     base, remainder = divmod(len(examples), parts)
     ends = [base * n + min(n, remainder) for n in range(parts + 1)]
     return [examples[start:end] for start, end in pairwise(ends) if end > start]

@@ -22,14 +22,11 @@ from backupsync_worker.tensors.references import is_library
 from backupsync_worker.tensors.seeding import fork_rng
 
 MAX_PICKLE_BYTES: Final = 16 << 20
-"""The largest pickle, without its arrays, of a dataset that is copied for reads that are not trained on.
-Python objects with a pickle of this size take about a second to copy."""
+"""The largest pickle, without its arrays. Python objects of this size take about a second to copy."""
 MAX_INSTANCES: Final = 50_000
-"""The most arrays, tensors and instances of other classes that a dataset may hold and still be copied for
-reads that are not trained on. So many take one or two seconds to copy."""
+"""The most arrays, tensors and instances of other classes. So many take one or two seconds to copy."""
 MAX_ARRAY_BYTES: Final = 256 << 20
-"""The most memory that the arrays of a dataset's temporary copy may take; a larger dataset is not copied. For
-comparison, the cache of a streamed dataset takes as much permanently."""
+"""The most memory for the copy's arrays. The cache of a stream takes as much permanently."""
 
 _Result = TypeVar("_Result")
 
@@ -77,11 +74,7 @@ def _shared_object(index: int) -> Any:
 
 
 class _CopyPickler(ViewPickler):
-    """Pickles a dataset in order to copy it within this process.
-
-    Classes, functions and modules are shared with the original. So are the random generators whose state is
-    restored after the copy has been read.
-    """
+    """Pickles a dataset, but shares its classes, functions, modules and the generators that are restored."""
 
     def __init__(self) -> None:
         super().__init__(_LimitedStream(), self._keep_buffer)
@@ -92,7 +85,6 @@ class _CopyPickler(ViewPickler):
         self._generator_ids = set(map(id, (*KEPT_GENERATORS.reseeded(), *KEPT_GENERATORS.seeded.values())))
 
     def reducer_override(self, obj: Any) -> Any:
-        """Raise PicklingError if a copy of `obj` would be unsafe, incomplete, too large or on a GPU."""
         if obj is _shared_object:
             return NotImplemented
         kind = type(obj)

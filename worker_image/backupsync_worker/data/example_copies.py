@@ -19,12 +19,10 @@ from backupsync_worker.tensors.tensor_memory import owns_storage
 
 _IMMUTABLE: Final = frozenset({int, float, bool, str, bytes, type(None), np.int64, np.float32, np.float64})
 _MAX_DEPTH: Final = 8
-"""The deepest nesting of containers that is copied within an example. No example is nested more deeply,
-unless it refers to itself."""
+"""No example has more deeply nested containers, unless it refers to itself."""
 _DATASET_ITEMS: Final = 100_000
 _DATASET_BYTES: Final = 256 << 20
-"""The size in bytes from which an array in an example's attribute is not copied, because it is assumed to be
-the whole dataset. `_DATASET_ITEMS` is that limit for the length of a container."""
+"""From these sizes, an example's attribute is taken for the whole dataset, and is not copied."""
 
 
 def isolate(examples: list[Any], first: int = 0) -> None:
@@ -35,10 +33,7 @@ def isolate(examples: list[Any], first: int = 0) -> None:
 
 
 def copy_example(example: Any) -> Any:
-    """Return a copy of a dataset's example that later writes to the original do not reach.
-
-    Parts that cannot be copied stay shared, as do attributes so large that they seem to be the whole dataset.
-    """
+    """Copy an example. What cannot be copied stays shared, as does what seems to be the whole dataset."""
     return _copy(example, False, _MAX_DEPTH)
 
 

@@ -21,23 +21,19 @@ _SAMPLED_ELEMENTS: Final = 251
 """How many evenly spaced elements of an array are hashed, so that the cost does not depend on its size. It is
 a prime, so that they do not all lie in the same column, which may be padding."""
 _MAX_WHOLE_ELEMENTS: Final = 262_139
-"""With `whole=True`, `fingerprint` hashes an array in full up to this many elements, and otherwise this many
-evenly spaced ones. Hashing all of a batch of large images would take a third of a second."""
+"""The same with `whole=True`. Hashing all of a batch of large images would take a third of a second."""
 _SAMPLED_ITEMS: Final = 32
-"""About how many evenly spaced items of a list are hashed. They are few, because each costs more than an
-element of an array."""
+"""About how many items of a list are hashed. They are few, as each costs more than an array's element."""
 _THUMBNAIL: Final = (8, 8)
 _MAX_DEPTH: Final = 6
-"""The deepest nesting of containers within an example or batch that is hashed. No batch is nested more
-deeply, unless it refers to itself or to its dataset."""
+"""No batch has more deeply nested containers, unless it refers to itself or to its dataset."""
 
 
 def fingerprint(value: Any, *, whole: bool = False, max_parts: int | None = None) -> bytes:
     """Return a hash that is equal for equal values in any process.
 
-    Unless `whole`, it covers only small samples, and rounds floats, whose last bits depend on the CPU. Arrays
-    with more than `_MAX_WHOLE_ELEMENTS` elements are always sampled. With `max_parts`, it ends after about
-    that many values.
+    Unless `whole`, it covers only small samples, and rounds floats, whose last bits depend on the CPU. With
+    `max_parts`, it ends after about that many values.
     """
     digest = hashlib.blake2b(digest_size=DIGEST_BYTES)
     try:

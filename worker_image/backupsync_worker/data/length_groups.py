@@ -22,17 +22,13 @@ from backupsync.protocol.batch_ranges import LengthGrouping
 from backupsync_worker.data.readers import length_of
 
 GROUP_BY_LENGTH_FIELD: Final = "spec.training.loader.groupByLength = true"
-"""The manifest's setting for grouping by length, as it is quoted at the start of error messages."""
 _CACHED_WINDOWS: Final = 4
-"""How many windows (runs of the shuffled order, each sorted by length) are cached. The current mini-batch and
-the prefetched one may each span two windows."""
+"""The current mini-batch and the prefetched one may each span two windows."""
 
 Lengths = NDArray[np.float64]
 LengthsOf = Callable[[Any], Iterable[float]]
-"""The program's function that takes a dataset, and returns the length of each example."""
 ShuffledIndices = Callable[[int, int, int], list[int]]
-"""A function of an epoch, a start and a stop. It returns the dataset indices at those positions of the
-epoch's shuffled order."""
+"""Takes an epoch, a start and a stop, and returns the dataset indices there in the shuffled order."""
 
 
 def read_lengths(lengths_of: LengthsOf, dataset: Any) -> Lengths:
@@ -64,7 +60,6 @@ def read_lengths(lengths_of: LengthsOf, dataset: Any) -> Lengths:
 
 
 def _as_numbers(returned: Any) -> Lengths | None:
-    """Copy a sequence of numbers into an array; return None for anything else."""
     if isinstance(returned, Mapping | Set) or not isinstance(returned, Iterable):
         return None
     values = returned.detach().cpu().double().numpy() if isinstance(returned, Tensor) else returned

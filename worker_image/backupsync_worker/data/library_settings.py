@@ -57,7 +57,6 @@ def _imported_names(node: ast.AST) -> Iterator[tuple[str, str]]:
 
 
 def _library_owner(path: str) -> ModuleType | type | None:
-    """Return the imported library module or class with this dotted name, unless it is `sys`."""
     owner: Any = sys.modules.get(path)
     parent_path, _, name = path.rpartition(".")
     if owner is None and parent_path and (parent := _library_owner(parent_path)) is not None:

@@ -35,15 +35,12 @@ from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 Fetch = Callable[[Any], Any]
-"""A function that takes a request to read the dataset, and returns the examples. It runs in a loader process,
-and must be picklable."""
+"""Reads the examples of a task in a loader process."""
 Finish = Callable[[Any, list[Any]], Any]
-"""A function that collates a mini-batch in a loader process. It takes the mini-batch's index and the results
-of the reads of its examples."""
+"""Collates a mini-batch in a loader process, given its ticket and the results of its tasks."""
 
 _PRELOADED: Final = "backupsync_worker.data.batches"
-"""The module that the forkserver imports in advance. It imports all of BackupSync's code that a loader
-process calls."""
+"""The forkserver imports this module in advance, and with it all of our code that a loader process calls."""
 _UNPICKLABLE: Final = (pickle.PicklingError, TypeError, AttributeError, RuntimeError)
 """Errors from unpicklable objects; multiprocessing's locks raise RuntimeError."""
 _MAX_CHECKED_COPY_BYTES: Final = 64 << 20
@@ -75,8 +72,6 @@ class _Finish(NamedTuple):
 
 
 class _Failure(NamedTuple):
-    """The exception that a task has raised in a loader process."""
-
     error: BaseException
     trace: str
 
@@ -95,8 +90,8 @@ class LoaderPool:
         with hide_program_directories():
             forkserver.ensure_running()
         with hide_main_module():
-            self._children = [LoaderProcess(context) for _ in range(processes)]
-        self._idle: SimpleQueue[LoaderProcess] = SimpleQueue()
+            self._children = [_LoaderProcess(context) for _ in range(processes)]
+        self._idle: SimpleQueue[_LoaderProcess] = SimpleQueue()
         for child in self._children:
             self._idle.put(child)
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="backupsync-loader")
@@ -123,9 +118,8 @@ class LoaderPool:
         return [*reading, self._threads.submit(finish)]
 
     def renew(self, fetch: Fetch, finish: Finish | None = None) -> bool:
-        """Give the loader processes new functions to read (`fetch`) and to collate (`finish`) examples.
+        """Give the processes new functions with their next task. Return False if they pickle as the old ones.
 
-        Each gets them with its next task. Returns False if they pickle to the same bytes as the current ones.
         Raises ProgramError if they cannot be pickled.
         """
         shared_pickle = _pack(fetch, finish, self._shared_pickle)
@@ -164,7 +158,7 @@ class LoaderPool:
         return answer
 
 
-class LoaderProcess:
+class _LoaderProcess:
     """A child process that loads data, like a DataLoader's worker, and the parent's end of its pipe."""
 
     def __init__(self, context: multiprocessing.context.ForkServerContext) -> None:
@@ -201,12 +195,10 @@ class LoaderProcess:
         raise failure.error
 
     def stop(self) -> None:
-        """Send SIGTERM to the loader process if it is alive, without waiting for it to exit."""
         if self._process.is_alive():
             self._process.terminate()
 
     def join(self) -> None:
-        """Wait for the loader process to exit after `stop`, kill it if it does not, and close its pipe."""
         self._process.join(timeout=5)
         if self._process.is_alive():
             self._process.kill()
@@ -216,7 +208,6 @@ class LoaderProcess:
 
 
 def _serve(pipe: Connection) -> None:
-    """Run a loader process, which answers the worker's requests until `pipe` closes."""
     prepend_import_path(sys.path[0])
     ASSIGNMENTS.install()
     SHOWN_OUTPUT.install_in_loader()
@@ -268,7 +259,6 @@ def _answer(fetch: Fetch, finish: Finish | None, task: _Read | _Finish) -> Pickl
 
 
 def _exit_with_parent() -> None:
-    """End this data loading process as soon as its parent, the worker, exits, even during a read."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()

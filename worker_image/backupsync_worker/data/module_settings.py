@@ -27,11 +27,9 @@ from backupsync_worker.data.pickling import have_same_pickle, survives_pickling
 from backupsync_worker.tensors.references import attributes_of, is_library, reachable
 
 _DYNAMIC_LOOKUPS: Final = frozenset({"getattr", "globals", "vars", "__dict__"})
-"""The names with which code can look up any variable. If a dataset's code uses one of them, its loader
-processes get every module variable that has a simple value, not only those that the code names."""
+"""Code with one of these names can look up any variable, so loader processes get all with a simple value."""
 _WORKER_METHODS: Final = frozenset({"model", "dataset", "loss", "evaluate"})
-"""The methods of the user's `Program` class that data loader processes never call. Those processes receive
-the object only for its `collate` method, so they do not need the variables that these methods read."""
+"""The methods of a `Program` that loader processes never call. They get the object only for `collate`."""
 _are_ignored: Final = threading.Event()
 _MISSING: Final = object()
 _METHOD_WRAPPERS: Final = (staticmethod, classmethod, property)
@@ -40,15 +38,11 @@ _METHOD_WRAPPERS: Final = (staticmethod, classmethod, property)
 class _Variables(NamedTuple):
     """The variables of one of the program's modules or classes, as they are sent to a loader process."""
 
-    owner: str | type
-    """The class that holds the variables, or the name of the module that does."""
+    owner: str | type  # a module's name, or a class
     values: dict[str, Any]
-    unsent: list[str]
-    """The variables that cannot be pickled, and so are not sent to a loader process."""
+    unsent: list[str]  # those that cannot be pickled
     flags: list[str]
-    """The names of a module's or class's boolean variables that the dataset's own code assigns, such as
-    `IS_OPEN`. If another variable, such as an open file, could not be sent to a loader process, that process
-    keeps its own values of these instead of taking the worker's."""
+    """The booleans that the dataset's own code assigns, such as `IS_OPEN`."""
 
 
 class _Contents(NamedTuple):
@@ -81,8 +75,7 @@ def ignored_settings() -> Iterator[None]:
 def settings_for(*roots: Any) -> tuple[object, ...]:
     """Return an object that, when a loader process unpickles it, gives that process the worker's settings.
 
-    These are the environment, torch's default dtype, the module and class variables that the code of `roots`
-    can read, and the variables of libraries that the program assigns.
+    These are the variables that the code of `roots` can read, the environment and torch's default dtype.
     """
     code = _UsedCode(roots, includes_script=False)
     modules = [name for name in list(sys.modules) if name in code.modules]
@@ -197,7 +190,6 @@ def _assigned_in(code: CodeType) -> list[str]:
 
 
 def _key_of(owner: ModuleType | type) -> str | type:
-    """Return what identifies a variable's owner in a pickle: a module's name, or the class itself."""
     return owner if isinstance(owner, type) else owner.__name__
 
 

@@ -18,8 +18,7 @@ from backupsync_worker.data.length_groups import GroupedOrder, Lengths
 from backupsync_worker.tensors.seeding import stream_seed
 
 MAX_LISTED_EXAMPLES: Final = 10_000_000
-"""The largest dataset that is shuffled with `torch.randperm`; a larger one gets a permutation that computes
-indices on demand. Up to this size, the list takes at most 80 MB and a few seconds per epoch."""
+"""The largest dataset for `torch.randperm`, whose list then takes 80 MB and a few seconds per epoch."""
 _ROUNDS: Final = 8
 """The rounds of the Feistel network that shuffles a large dataset. With up to three, neighbouring positions
 get related indices. The further rounds are a margin for short datasets."""

@@ -29,10 +29,9 @@ from backupsync.runtime.file_status import exists
 from backupsync_worker.data.shared_views import Layout, View, shared_views
 
 _LARGE_BYTES: Final = 1 << 20
-"""The size from which a dataset's array reaches loader processes through shared memory. Below it, a copy is
-cheaper than a mapping."""
+"""The size from which an array is sent in shared memory. Below it, a copy is cheaper than a mapping."""
 _ALIGNMENT_BYTES: Final = 64
-"""Each buffer's offset in shared memory is a multiple of this, so that it is aligned for any dtype."""
+"""Buffers in shared memory are aligned to this, which suits any dtype."""
 _BUFFER_TYPES: Final = (bytearray, python_array)
 """Python's own writable buffers, of which `frombuffer` makes views."""
 _LOADED_VIEWS: Final = weakref.WeakValueDictionary[int, Any]()
@@ -144,8 +143,7 @@ def pickle_digest(value: Any) -> bytes:
 def have_same_pickle(first: Any, second: Any) -> bool:
     """Whether two values pickle to the same bytes, and so one can stand in for the other.
 
-    It is False if either cannot be pickled, would put a buffer of 1 MiB or more into the pickle, or holds an
-    unpickled tensor or array that shares its memory with another.
+    It is False if either cannot be pickled, has a large buffer, or holds an unpickled view of shared memory.
     """
     pickles = []
     for value in (first, second):
@@ -162,7 +160,6 @@ def have_same_pickle(first: Any, second: Any) -> bool:
 
 
 def _mapped(region: Region) -> memoryview:
-    """Map a region of shared memory copy-on-write, and return its bytes."""
     descriptor = os.open(region.path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         return memoryview(mmap.mmap(descriptor, region.size, access=mmap.ACCESS_COPY))
@@ -185,10 +182,7 @@ class TensorPickler(pickle.Pickler):
 
 
 class ViewPickler(TensorPickler):
-    """A pickler for `dump_with_views`, under which tensors and arrays keep sharing their memory.
-
-    A buffer for which `keep` returns False is left out of the pickle, to be passed out of band.
-    """
+    """Keeps the views of shared memory, and passes the buffers that `keep` rejects out of band."""
 
     def __init__(self, stream: io.BytesIO, keep: Callable[[pickle.PickleBuffer], bool]) -> None:
         super().__init__(stream, protocol=5, buffer_callback=keep)
@@ -256,7 +250,6 @@ class _DatasetPickler(ViewPickler):
 
     @classmethod
     def dump_all(cls, value: Any, large_bytes: float, cpu_only: bool) -> tuple[bytes, list[memoryview]]:
-        """Return the pickle of `value`, and its large buffers."""
         pickler = dump_with_views(value, lambda: cls(large_bytes, cpu_only))
         return pickler.stream.getvalue(), pickler.buffers
 
@@ -289,7 +282,6 @@ def _can_be_view(value: Any) -> bool:
 
 
 def _may_borrow_memory(value: Any) -> bool:
-    """Whether a tensor or an array may come from `frombuffer`."""
     while isinstance(value, np.ndarray):
         value = value.base
     if isinstance(value, Tensor):

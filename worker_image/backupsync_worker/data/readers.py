@@ -19,11 +19,9 @@ from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything, seeded_read
 
 BLOCK: Final = 8
-"""The number of examples in a block, which is a slice of a mini-batch that is read with one random seed and
-by one loader process."""
+"""The number of examples in a block."""
 UNREADABLE_INDEX: Final = "backupsync_index"
-"""The name of the attribute that is set on an exception from the dataset, and holds the index of the example
-that raised it."""
+"""The attribute of a dataset's exception that holds the index of the example that raised it."""
 
 
 class Task(NamedTuple):
@@ -33,24 +31,19 @@ class Task(NamedTuple):
     block: int
     indices: tuple[int, ...]
     needed: bool = True
-    """Whether this process needs the requested examples. A worker may have several processes, which divide
-    each mini-batch. If only the others need them, nothing is read, and the result has None for each
-    example."""
+    """False if only the worker's other processes need the examples. The result then has None for each."""
 
 
 class MicroBatchTask(NamedTuple):
     """A request to read one micro-batch in a single call of the dataset's `__getitems__`."""
 
     ticket: int
-    start: int
-    """The offset of the micro-batch's first example among all examples of its mini-batch."""
+    start: int  # among the examples of its mini-batch
     indices: tuple[int, ...]
-    examples: int
-    """How many examples the micro-batch counts for: its size, or 0 if it is only padding."""
+    examples: int  # 0 if it is only padding
     share: float
     is_only_one: bool
-    """Whether this process computes its part of the mini-batch in a single micro-batch, without gradient
-    accumulation. The examples are then used before the dataset is read again, and need not be copied."""
+    """Whether this process has no other micro-batch, so that the examples need not be copied."""
 
 
 class Fetched(NamedTuple):
@@ -65,13 +58,10 @@ class BlocksQuestion(NamedTuple):
     """Asks whether to call a dataset's own `__getitems__` for blocks instead of whole micro-batches."""
 
     ticket: int
-    """The mini-batch index that seeds the reads with which the dataset's `__getitems__` is tested. It differs
-    between workers, and so does any random generator that the dataset creates during those reads."""
+    """Seeds the trial. It differs between workers, and so does a generator that the dataset creates in it."""
     samples: tuple[tuple[int, ...], ...]
-    """Several groups of example indices for a trial of `__getitems__`. The first group that can be read
-    without an error decides the answer."""
-    is_parallel: bool
-    """Whether there are several loader processes, which could read blocks in parallel."""
+    """Groups of indices, of which the first that can be read decides the answer."""
+    is_parallel: bool  # there are several loader processes
 
 
 class ReadTwice(NamedTuple):
@@ -99,11 +89,7 @@ class MapReader:
     such writes after each epoch, but loader processes last for the whole job."""
 
     def __call__(self, task: Task | MicroBatchTask | BlocksQuestion | ReadTwice) -> Any:
-        """Carry out a request.
-
-        Returns a list of examples for a `Task`, a `Fetched` for a `MicroBatchTask`, and a `TwoReads` for a
-        `ReadTwice`. The answer to a `BlocksQuestion` is a bool.
-        """
+        """Return a `Task`'s examples, a `Fetched`, a `TwoReads`, or the bool that answers a question."""
         if isinstance(task, BlocksQuestion):
             return read_copy(self.dataset, lambda copy: MapReader(copy, self.seed)._prefers_blocks(task))
         if isinstance(task, ReadTwice):
@@ -150,10 +136,7 @@ class MapReader:
         return (fingerprint(examples),) * len(task.indices)
 
     def _prefers_blocks(self, question: BlocksQuestion) -> bool:
-        """Whether to call `__getitems__` for small blocks of examples instead of whole micro-batches.
-
-        That must be safe: it returns a list, and treats each example by itself. It must also be useful: it
-        draws random numbers, or there are several loader processes.
+        """Whether blocks are safe, as `__getitems__` returns a list of independent examples, and of use.
 
         Blocks keep several loader processes busy, and give the same random numbers with any number of them.
         """
@@ -182,8 +165,7 @@ class _Trial(NamedTuple):
     is_list: bool
     examples: bytes
     draws: bytes
-    """A hash of the random generators' state after a test call of the dataset's `__getitems__`; empty if that
-    call drew no random number."""
+    """A hash of the random generators' state afterwards; empty if no number was drawn."""
 
 
 def _random_state_fingerprint() -> bytes:

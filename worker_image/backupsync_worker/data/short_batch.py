@@ -18,11 +18,9 @@ from backupsync.protocol.wire.messages import SHORT_BATCH
 from backupsync_worker.data.loader_pool import LoaderDied
 
 UNRELATED_TO_SIZE: Final = (BackupSyncError, MemoryError, torch.OutOfMemoryError, LoaderDied, BdbQuit)
-"""The errors that a short last mini-batch cannot be the cause of. After one of these, the program's code is
-not retried with a full-sized mini-batch."""
+"""The errors that a short mini-batch cannot cause, so that it is not retried at full size."""
 _MAX_ERROR_LENGTH: Final = 1000
-"""The most characters of an error in a short mini-batch that are quoted, as the text goes into the job's
-status."""
+"""The most characters of an error that are quoted, as the text goes into the job's status."""
 
 
 @dataclass(frozen=True)
@@ -31,8 +29,7 @@ class ShortBatch:
 
     size: int
     full_size: int
-    parts: list[list[Any]]
-    """This process's examples, as one list per micro-batch."""
+    parts: list[list[Any]]  # this process's examples, by micro-batch
     full_part_size: int
     collate: Callable[[list[Any]], Any]
     is_whole_epoch: bool

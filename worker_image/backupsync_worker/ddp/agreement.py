@@ -45,10 +45,8 @@ class AgreeingHooks(Hooks):
         )
         self._on_use = on_use
         self._is_passive = is_passive
-        self._announced_key = ""
-        """The key under which this rank has last announced its hooks, if any."""
-        self._verdict: bool | None = None
-        """Whether all ranks have the hooks; None until that is decided."""
+        self._announced_key = ""  # the latest, if any
+        self._verdict: bool | None = None  # whether all ranks have the hooks
 
     def _run(self, roots: list[Tensor], backward: Callable[[], None], *, skipped: bool = False) -> None:
         if self._verdict is None and not self._is_passive():

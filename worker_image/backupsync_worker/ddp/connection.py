@@ -24,15 +24,11 @@ from backupsync.spec import WireSpec
 
 _RETRY_SECONDS: Final = 0.25
 _ANSWER_SECONDS: Final = 0.5
-"""How long a slow rank waits for the aggregator to say whether it may skip a backward pass. Without an
-answer, it computes the pass."""
-_LINGER_SECONDS: Final = 2.0
-"""How long a connection to the aggregator that is being closed still tries to deliver its queued messages."""
-_HEARTBEAT_SECONDS: Final = 1.0
-"""The longest time between two heartbeats that a DDP job's process sends to the aggregator."""
+"""How long a slow rank waits for permission to skip a pass. Without an answer, it computes the pass."""
+_LINGER_SECONDS: Final = 2.0  # for queued messages, when closing
+_HEARTBEAT_SECONDS: Final = 1.0  # the longest interval
 _HEARTBEAT_EARLINESS: Final = 0.9
-"""A heartbeat is due after this fraction of the heartbeat interval, so that it does not just miss a wake-up
-of the background thread."""
+"""A heartbeat is due after this part of its interval, so that it does not just miss the thread's wake-up."""
 _NEVER_ASKS: Final = wire.Pace(slow=False)
 
 
@@ -70,7 +66,6 @@ class _Outage:
         self._progress_at_loss: int | None = None
 
     def end(self) -> None:
-        """Note that the rank has connected to the aggregator, so that a later outage is reported anew."""
         self.is_reported = False
         self._has_connected = True
         self._progress_at_loss = None
@@ -101,8 +96,7 @@ class Connection:
         self.pace = _NEVER_ASKS
         """The aggregator's latest word on whether this rank is slow, and should ask before each pass."""
         self.heartbeat: Callable[[], wire.Heartbeat] | None = None
-        """The function that builds this process's heartbeat message. A background thread calls it a few times
-        per second, also without a connection."""
+        """The background thread calls this a few times per second, also without a connection."""
         self.read_stack: Callable[[int], wire.Position | None] = lambda _: None
         self.on_command: Callable[[wire.Command], None] = lambda _: None
         """Receives the aggregator's commands to a supervisor, on a background thread."""
@@ -111,11 +105,9 @@ class Connection:
         self.reports_outages = True
         self._credentials: Credentials | None = None
         self._heartbeat_due = 0.0
-        self._leaving = False
-        """Whether `say_goodbye` was called, so that this process must not connect to the aggregator again."""
+        self._leaving = False  # so it must not connect again
         self._progress: int | None = None
-        """The counter in the rank's last heartbeat that changes when it communicates or finishes a backward
-        pass. If it still changes without an aggregator, the rank is training, and the outage is reported."""
+        """That of the last heartbeat. If it still changes without an aggregator, the rank is training."""
         self._lock = threading.RLock()
         self._link: Link[wire.ToRank] | None = None
         self._decisions: dict[tuple[int, int], bool] = {}
@@ -189,10 +181,7 @@ class Connection:
             return self._decisions.get(key, False)
 
     def say_goodbye(self, *, finished: bool, prints: bool) -> None:
-        """Stop reconnecting, and tell the aggregator if this process has `finished` without an error.
-
-        With `prints`, the warnings that were passed to `warn` go to stderr if there is no connection.
-        """
+        """Stop reconnecting, and tell the aggregator if `finished`. With `prints`, print unsent warnings."""
         with self._lock:
             self._leaving = True
             if finished:

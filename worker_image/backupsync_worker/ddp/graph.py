@@ -36,8 +36,7 @@ class Graph:
         self.leaves: dict[Tensor, int] = {}
         """The graph's leaf tensors, with the number of Python references that each had when it was found."""
         self.custom: dict[Hashable, str] = {}
-        """The kinds of autograd node and parameter hook in the graph that run other code than torch's
-        built-in operators, each with a name for messages."""
+        """The name of each kind of node and hook that runs other code than torch's built-in operators."""
         todo: list[Any] = [get_gradient_edge(root).node for root in roots if root.requires_grad]
         while todo:
             node = todo.pop()

@@ -45,8 +45,7 @@ from backupsync_worker.ddp.stopping.step_ends import StepEnds
 from backupsync_worker.ddp.training_data import TrainingData, Verdict
 
 _REINSPECT: Final = 20
-"""Once in this many iterations, a model whose backward pass was found unsafe to skip has its autograd graph
-checked again."""
+"""Once in this many iterations, a graph that was found unsafe to skip is inspected again."""
 _COLLECTIVES: Final = (
     "allreduce",
     "allreduce_coalesced",
@@ -132,17 +131,13 @@ class Hooks:
         self._observing = False
         """Whether the current backward pass is watched, to learn if skipping it would be safe."""
         self._activation_reading_line = ""
-        """The script's file and line that has asked for the gradient of an activation since the last backward
-        pass, which makes it unsafe to skip the next one; empty if none has."""
+        """Where the script has asked for an activation's gradient since the last backward pass, if it has."""
         self._nested: list[Tensor] | None = None
-        """The parameters reached by backward passes nested in the monitored one, as with reentrant
-        checkpointing; None if there was no nested pass."""
+        """The parameters that nested backward passes have reached, as with reentrant checkpointing."""
         self._activation_hooks: dict[Hashable, str] = {}
-        """The kinds of hook that the script has registered on activations since the last backward pass, each
-        with a name for messages. They are tracked here because the autograd graph does not show them."""
+        """The kinds of hook on activations since the last backward pass, which the graph does not show."""
         self._unscaled: Tensor | None = None
-        """The loss before `GradScaler` scaled it, which is the one to report; None if no loss was scaled
-        since the last backward pass."""
+        """The loss before a `GradScaler` scaled it, which is the one to report."""
         self._gradient_watch = ExitStack()
         self._patches = ExitStack()
         self._times_loading = False
@@ -227,7 +222,6 @@ class Hooks:
         return result
 
     def _time_host(self) -> None:
-        """Install the hooks for data loading and garbage collection, once the script has begun to train."""
         if self._times_loading:
             return
         self._times_loading = True
@@ -379,7 +373,6 @@ class Hooks:
         self._on_plain_backward()
 
     def _time_without_ddp(self, device: torch.device) -> None:
-        """Install the hooks that time a script without a DDP model, once it has begun to train."""
         self._time_host()
         if device.type == "cuda" and not self._times_streams:  # FSDP waits for the streams of its collectives
             self._times_streams = True

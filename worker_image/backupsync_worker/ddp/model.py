@@ -26,8 +26,7 @@ _AVERAGING_HOOKS: Final = {  # by name, because importing their package prints w
     for name in ("allreduce_hook", "fp16_compress_hook", "bf16_compress_hook")
 }
 _EXCHANGE_EVERY: Final = 16
-"""In a job without backup workers, the ranks add a small all-reduce of their own once per this many of DDP's.
-It tells them whether backup workers have been added since."""
+"""Without backup workers, the ranks ask once in this many all-reduces whether any have been added."""
 
 
 class Problem(NamedTuple):
@@ -36,8 +35,7 @@ class Problem(NamedTuple):
     cause: str
     remedy: str
     line: str = ""
-    """The file and line of the script that make it unsafe to skip a backward pass; empty if that is the line
-    being run."""
+    """Where the script causes it; empty if that is the line being run."""
 
 
 _USES_LOCAL: Final = Problem(
@@ -60,8 +58,7 @@ class _Versions(NamedTuple):
     gradients: list[tuple[int, int]]
     """The `id()` and the tensor version counter of each parameter's `.grad`."""
     parameters: int
-    """The sum of the parameters' version counters. It changes during backward if an optimizer steps inside
-    that."""
+    """The sum of their version counters, which changes if an optimizer steps inside backward."""
 
 
 def _outside(tensor: Tensor | None) -> Problem:
@@ -93,23 +90,17 @@ class Model:
         self.unsafe: set[bool] = set()
         """The values of `synchronizes` whose passes the last inspection found unsafe to skip."""
         self.iteration: Tensor | None = None
-        """The job's iteration number, as the ranks have agreed on it after DDP's last all-reduce: the highest
-        that any rank knew. None if they exchanged no numbers after the latest backward pass."""
+        """The highest iteration that any rank knew, if they exchanged it after the latest backward pass."""
         self._agree = agree
-        self._agreed: bool | None = None
-        """Whether all ranks have the hooks; None until that is known."""
+        self._agreed: bool | None = None  # whether all ranks have the hooks
         self._scales = False
-        """Whether, after each of DDP's all-reduces, the ranks tell each other how many backward passes they
-        have skipped, and rescale the gradient to make up for those. It is equal in all ranks."""
+        """Whether the ranks rescale each all-reduced gradient for skipped passes. It is equal in all."""
         self._all_reduces = 0
-        """The number of DDP's gradient all-reduces since all ranks were found to have BackupSync's hooks. It
-        is equal in all ranks, so that they all add BackupSync's own collective at the same point."""
+        """DDP's all-reduces since the ranks agreed. All count alike, and so add our collective together."""
         self._backups_added: Callable[[], bool] | None = None
-        """A function that returns whether any rank knew of backup workers at BackupSync's last extra
-        all-reduce. It is called later, so that the CPU need not wait for the GPU."""
+        """Says whether any rank knew of backup workers. It is called late, so as not to wait for the GPU."""
         self._observed: dict[bool, set[Hashable]] = {}
-        """The kinds of custom autograd node and hook in the computed backward passes that were monitored; a
-        pass with any other is not skipped. The key is False for passes under `no_sync()`."""
+        """The kinds of custom node and hook in observed passes, by `synchronizes`. No other is skipped."""
         self._observed_problem: Problem | None = None
         self._reentrant = False
         """Whether an observed backward pass had a nested one, as with reentrant checkpointing."""
@@ -117,17 +108,14 @@ class Model:
         """The number of backward passes, computed or skipped, since DDP's last all-reduce."""
         self._computed_passes = 0
         self._undisturbed_iterations = 0
-        """The number of consecutive iterations in which the script did not change the gradients between the
-        micro-batches. Backward passes are skipped only once there have been `WARM_UP`."""
+        """For how many iterations in a row the script has left the gradients alone between micro-batches."""
         self._versions = self._current_versions()
         self._collectives_before: int | None = None
         self._leftover_norms: list[Tensor] = []
-        """The norms of the gradients that already existed before an iteration's first backward pass under
-        `no_sync()`. If any is nonzero, it is unsafe to skip a backward pass."""
+        """The norms of the gradients from before an iteration's first pass under `no_sync()`."""
         self._reducer_stats: list[int] = self.ddp.reducer.get_backward_stats()
-        """The last result of the DDP reducer's `get_backward_stats()`. A change proves that the reducer has
-        run. No change proves nothing, as two runs can take equally long, so this is only ever used to rule
-        out skipping a backward pass."""
+        """A change proves that DDP's reducer has run. No change proves nothing, as two runs can take equally
+        long, so this is only ever used to rule out a skip."""
         self._forward_nodes = range(0)
         """The sequence numbers of the autograd nodes that the last forward pass created."""
 
@@ -286,7 +274,6 @@ class Model:
         return None
 
     def _find_module(self, matches: Callable[[nn.Module], bool]) -> str:
-        """Return the name of the first module that matches, or "" if none does."""
         for name, module in self.ddp.module.named_modules():
             if matches(module):
                 return str(name or type(module).__name__)

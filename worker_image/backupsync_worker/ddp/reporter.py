@@ -28,12 +28,9 @@ from backupsync_worker.telemetry.step_timing import Usage
 from backupsync_worker.training.slowness_injection import pause
 
 _USAGE_SECONDS: Final = 0.2
-"""The least time between two readings of the kernel's counters of CPU time and throttling. Straggler
-detection only uses their sums."""
+"""The least time between two readings of the CPU's counters. Straggler detection only uses their sums."""
 _MAX_WAITS: Final = 8
-"""The most waits for collectives that are reported individually for one forward and backward pass, with their
-line in the script. The limit applies separately to the time before the forward pass, and to the forward pass
-itself."""
+"""The most waits for collectives that are reported with their line, both before and in a forward pass."""
 _RECOUNT_SECONDS: Final = 2.0
 """The least time between two counts of a model's hooks, which take milliseconds for a large model."""
 
@@ -68,13 +65,11 @@ class Reporter:
         self._device = "cpu"
 
         # How far it is.
-        self.index = 0
-        """The index of the current pass within its iteration."""
+        self.index = 0  # of the current pass in its iteration
         self.backward_passes = 0
         self._counted_iterations = 0
         self._iteration_offset = 0
-        """How many iterations other ranks have counted but this one has not, as under DDP's `join()`. It is
-        added to this rank's count, so that all report the same numbers."""
+        """The iterations that other ranks have counted but this one has not, as under DDP's `join()`."""
         self._in_forward = False
         self._forward_passes = 0
         """How many forward passes with gradients have begun since the previous backward pass."""
@@ -83,38 +78,29 @@ class Reporter:
         self._examples = 0
         self._size = 0
         self.loader_batch_sizes: set[int] = set()
-        """The `batch_size` of each of the script's data loaders that has one."""
         self._input_is_batch = False
         """Whether the first dimension of the model's latest input was taken for its number of examples."""
-        self._batch_size = 0
-        """The size of the current batch from the loader that `balance()` returns; 0 if there is none."""
+        self._batch_size = 0  # of the current batch of `balance()`, if any
         self._usual_size = 0
-        self._batch_examples = 0
-        """The number of examples in the current pass that came from the loader that `balance()` returns."""
+        self._batch_examples = 0  # in the current pass
         self._batch_counted_in: int | None = None
         self.fetched_ahead: list[int] = []
-        """The sizes of the batches that the script fetched from the loader of `balance()` before the current
-        one, and has not trained on yet."""
+        """The sizes of the balanced batches that the script has fetched earlier, and not trained on yet."""
 
         # Its waits for other ranks.
         self.has_waited = False
-        """Whether any wait for a collective has been timed."""
         self.uses_other_stream = False
         """Whether the script has started a collective on another CUDA stream in the current pass."""
         self._collectives_after_forward: int | None = None
-        """How many collectives the rank had started when the forward pass ended. A higher count at the start
-        of backward reveals one that was not timed, as in compiled code. None once the method `collective` has
-        timed one."""
+        """A higher count at the start of backward reveals an untimed collective. None after a timed one."""
         self._waited_after_forward = False
         """Whether this pass has had a collective between forward and backward."""
         self._communicates = False
-        """Whether the previous pass had a collective between forward and backward. All ranks leave such a
-        collective together, which hides who was late. The rank then tells the aggregator its times right
-        after forward, and not only when backward begins."""
+        """Whether the previous pass had a collective between forward and backward. All ranks leave that
+        together, which hides who was late, so the rank then reports its time right after forward."""
         self._wait_counts: Counter[str] = Counter()
         self._waits: list[Wait] = []
-        """The current pass's waits for collectives, for its report. On a GPU, each is added only once the
-        device has reached it."""
+        """On a GPU, each wait is added only once the device has reached it."""
 
         # Its requests to skip.
         self._waited_for_gpu = False
@@ -247,11 +233,7 @@ class Reporter:
             self._modules = sum(1 for _ in model.modules())
 
     def set_batch_size(self, size: int, usual: int = 0) -> None:
-        """Set the size of a batch of `balance()`, which the model's inputs may not show.
-
-        `usual` is the size assigned to this rank, which an epoch's last batch may fall short of. Both are 0
-        between batches.
-        """
+        """Set the size of a batch of `balance()`, and this rank's `usual` one. Both are 0 between batches."""
         self._batch_size = size
         self._usual_size = usual
         self._batch_counted_in = None

@@ -42,10 +42,7 @@ class Sampling(NamedTuple):
 
 
 def sampling_of(dataset: object, index_sampler: object, *, may_try: bool) -> Sampling:
-    """Describe the epoch that a loader begins now. `index_sampler` is its batch sampler, or else its sampler.
-
-    A subclass of `DistributedSampler` with its own order counts only after a trial, which `may_try` allows.
-    """
+    """Describe the epoch that a loader begins now. `may_try` allows a trial of an unknown sampler."""
     if isinstance(dataset, IterableDataset):
         return Sampling(f"the training data is a stream ({type(dataset).__name__}), which has no sampler")
     *wrappers, sampler = _layers(index_sampler)

@@ -21,13 +21,11 @@ from backupsync_worker.ddp.measurement.without_ddp import OBSERVATION_ERRORS
 WARM_UP_STEPS: Final = 150
 """The most steps that count as a warm-up. A search for a learning rate usually takes 100."""
 WARM_UP_SECONDS: Final = 600.0
-"""How long a warm-up may go on after its first `_UNTIMED_STEPS`, so that a script with slow steps also fails
-early."""
+"""How long a warm-up may go on after `_UNTIMED_STEPS`, so that a script with slow steps also fails early."""
 _UNTIMED_STEPS: Final = 10
 """The first steps may take any time, because they compile the model."""
 _SAMPLED_TENSORS: Final = 8
-"""How many tensors are watched for an update. They are the smallest ones, because they cannot be freed while
-they are watched."""
+"""How many tensors are watched for an update. They are the smallest, as they cannot be freed meanwhile."""
 _SAMPLED_VALUES: Final = 64
 """How many values of a watched tensor are compared. So many do not all follow a gradient by chance."""
 

@@ -49,9 +49,8 @@ if TYPE_CHECKING:
     from backupsync_worker.ddp.reporter import Reporter
 
 _PLAIN_PASSES: Final = 10
-"""After this many backward passes without a DDP model, a script is warned that backup workers have no effect,
-unless the job has none and its ranks communicate in another way. A script may run a few passes before it
-wraps its model, for example to find a batch size."""
+"""After this many backward passes without a DDP model, backup workers are taken to have no effect. A script
+may run a few before it wraps its model, for example to find a batch size."""
 _ONLY_OBSERVE: Final = "; to only find slow and hung ranks, run without backup workers"
 USE_DDP: Final = "wrap the model in DistributedDataParallel, or turn on your framework's DDP strategy"
 _WITHOUT_DDP: Final = (
@@ -86,8 +85,7 @@ class Rank:
 
     current: ClassVar["Rank | None"] = None
     is_passive = False
-    """Whether only the variable `BACKUPSYNC_OBSERVE` has turned on BackupSync in this process, so that it
-    must only monitor, and leave training exactly as it is."""
+    """Whether only `BACKUPSYNC_OBSERVE` has turned on DDP mode, which must then leave training as it is."""
 
     def __init__(
         self,
@@ -352,7 +350,6 @@ def in_job(
 
 
 def _separate_copies(rank: int, world: int) -> str:
-    """Return the error for a rank that trains without a process group, with the remedy for its framework."""
     remedies = []
     if "lightning" in sys.modules or "pytorch_lightning" in sys.modules or "lightning_fabric" in sys.modules:
         devices = int(os.environ["LOCAL_WORLD_SIZE"])

@@ -22,13 +22,11 @@ from backupsync_worker.telemetry.logged_values import ProcessLog
 from backupsync_worker.tensors.flat_model import FlatModel
 
 _BUCKET_ELEMENTS: Final = 1 << 23
-"""The number of elements at which a bucket of tensors is full, and is all-reduced among a worker's processes.
-No tensor is split, so a bucket can have more."""
+"""A bucket is all-reduced once it has this many elements. No tensor is split, so it can have more."""
 _COLLECTIVE_TIMEOUT: Final = timedelta(days=7)
 """A timeout for collectives that never expires, because `wire.stallSeconds` detects hangs."""
 _EQUAL_LOSSES: Final = 8
-"""After how many consecutive mini-batches with the same loss in all of a worker's processes it warns that
-they seem to read the same data."""
+"""After this many equal losses in a row in all processes, they seem to read the same data."""
 _SAME_DATA: Final = (
     reasons.SAME_MINI_BATCHES,
     "all processes of a worker have the same loss, so they seem to read the same data",
@@ -76,11 +74,7 @@ class AllReducer:
 
     @torch.no_grad()
     def means(self, tensors: Sequence[Tensor], before: Sequence[Tensor | None], weight: int) -> list[Tensor]:
-        """Average `tensors` over the worker's processes, with `weight` for this one, and return the means.
-
-        An element counts only where it is finite, and differs from its earlier value in `before` if that is
-        given.
-        """
+        """Average `tensors`, with `weight` for this process, where they are finite and not as `before`."""
         means = []
         for bucket in _buckets(tensors):
             members = tensors[bucket]
@@ -137,8 +131,7 @@ class PartialLoss(NamedTuple):
     loss: float
     examples: int
     weight: float | None
-    """The number of items, such as tokens, that `loss` averages over. None if the program passes no weights;
-    `loss` is then already scaled by its fraction of the mini-batch's examples."""
+    """The items that `loss` averages over. If None, `loss` is already scaled by its share of the examples."""
     left_out: int = 0
     """How many of the examples are not part of the mean loss, because their micro-batch was skipped."""
     has_left_out: bool = False
@@ -172,11 +165,7 @@ class GradientCombiner:
         self._equal_losses = 0
 
     def mini_batch(self, own: PartialLoss, *, handed_out: bool) -> PartialLoss:
-        """All-reduce a mini-batch's gradient, and return the combined loss.
-
-        Unless the data was `handed_out` by BackupSync, repeatedly equal losses in all processes cause a
-        warning.
-        """
+        """All-reduce a gradient, and return the loss. Warn of equal ones unless data was `handed_out`."""
         gathered = self.group.all_gather("mini-batch", (own, self._length()))
         parts, lengths_or_none = zip(*gathered, strict=True)
         lengths = set(lengths_or_none) - {None}

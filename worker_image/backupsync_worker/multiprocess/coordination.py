@@ -36,8 +36,7 @@ from backupsync_worker.tensors.accumulation import Abandon
 T = TypeVar("T")
 SyncPoint = Literal["reading", "idle", "attach", "micro-batch", "mini-batch", "roles", "sum", "buffers"]
 _GRACE_SECONDS: Final = 5.0
-"""How long a process waits before it raises an error from its connection to another process of the worker, so
-that the other's own failure is reported first."""
+"""The delay of an error in the connection to another process, so that its own failure is reported first."""
 
 
 class MemoryFile:
@@ -129,7 +128,6 @@ class Leader(WorkerGroup):
         self._pipes = pipes
         self._unanswered: dict[int, FollowerMessage] = {}
         self.awaited: int | None = None
-        """The follower whose message the leader is waiting for, if any."""
         self.ended: Exit | None = None
         """The exit code with which the leader has told the follower processes to end; None until then."""
         self.notice: Notice = lambda *_: None

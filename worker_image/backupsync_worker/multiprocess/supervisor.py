@@ -26,11 +26,8 @@ from backupsync_worker.runtime.local_rank import LocalRank
 
 _PR_SET_PDEATHSIG: Final = 1
 _DUMP_STACK: Final = signal.SIGRTMAX - 1
-"""The signal that makes one of a worker's forked processes dump its stack, even while a library holds its
-GIL."""
-_ANSWER_SECONDS: Final = 0.2
-"""How long a worker's process 0 waits for another of its processes to dump its stack, after signalling it
-to."""
+"""Makes a follower dump its stack, even while a library holds its GIL."""
+_ANSWER_SECONDS: Final = 0.2  # how long the leader waits for that
 
 _log = logging.getLogger(__name__)
 
@@ -40,13 +37,11 @@ class ProcessSupervisor:
 
     def __init__(self) -> None:
         self.group: WorkerGroup | None = None
-        self._running: dict[int, int] = {}
-        """The pid of each running process that this worker has forked, by its number within the worker."""
+        self._running: dict[int, int] = {}  # each follower's pid, by its number
         self._message_files: dict[int, MemoryFile] = {}
         self._watchers: list[threading.Thread] = []
         self._ending = threading.Lock()
-        """The lock under which a thread handles the exit of one of the worker's forked processes, or stops
-        them all. A thread that exits the whole worker never releases it."""
+        """Held to handle a follower's exit, or to stop all. A thread that exits the worker keeps it."""
         self._stopping = False
         self._exit_timeout_seconds = 0.0
         self._failure: tuple[int, str] | None = None
@@ -134,7 +129,6 @@ class ProcessSupervisor:
         return "" if number is None else self._stack_of(number)
 
     def _stack_of(self, number: int) -> str:
-        """Signal this worker's process `number` to dump its stack, and return that for a hang's report."""
         before = len(self._message_files[number].text())
         with suppress(KeyError, ProcessLookupError):
             os.kill(self._running[number], _DUMP_STACK)

@@ -134,9 +134,7 @@ class LeaderLoop(WorkerLoop):
         combiner = GradientCombiner(group, self._flat, notice, lambda: self.batches_per_epoch)
         self._create_task = task_factory(combiner, self._steps, self._optimizer_state)
         self._published: tuple[int, bytes] | None = None
-        """The number of the connection to the aggregator, and the hash of the model's tensor layout, when the
-        frozen parameters were last copied to the worker's other processes. They are copied again when either
-        changes."""
+        """The connection's number and the schema's hash when the frozen parameters were last published."""
         self._result: PublishedParameters | None = None
 
     def next(self) -> GradientTask | None:
@@ -171,7 +169,6 @@ class LeaderLoop(WorkerLoop):
             self._member.send(message)
 
     def _compare_data(self, process: int, message: DataFingerprint) -> None:
-        """Compare a process's hash of its data with the others', and warn once per kind of mismatch."""
         remark = self._data_comparison.add(f"process {process} of worker {self._launch.rank}", message)
         if remark is not None and remark.reason not in self._data_warnings:
             self._data_warnings.add(remark.reason)

@@ -102,7 +102,6 @@ def describe(optimizers: Sequence[Optimizer], names: Mapping[Tensor, str]) -> Op
 
 
 def _check_step(optimizer: Optimizer) -> None:
-    """Refuse an optimizer that needs more than calls of its class's `step()`."""
     if hasattr(optimizer.step, "_wrapped_by_lr_sched"):
         raise refusal(optimizer, "has an LRScheduler, which the job would never step", USE_SCHEDULE)
     if all(callable(getattr(optimizer, name, None)) for name in ("train", "eval")):
@@ -195,7 +194,6 @@ def plain_setting(optimizer: Optimizer, what: str, value: Any) -> Any:
 def _member_names(
     optimizer: Optimizer, members: Sequence[Tensor], names: Mapping[Tensor, str], seen: set[Tensor]
 ) -> tuple[str, ...]:
-    """Return the names of a group's tensors, and add those to `seen`."""
     for tensor in members:
         if tensor not in names:
             fact = f"has a tensor of shape {list(tensor.shape)} that is not a parameter of the model"

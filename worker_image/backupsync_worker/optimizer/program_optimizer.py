@@ -63,7 +63,6 @@ class ProgramOptimizer:
         for optimizer in self.optimizers:
             optimizer.state.clear()  # Adagrad, for one, allocates it in its constructor
         self._scheduled = self._copies()
-        """The groups as they were after the latest `schedule`."""
         self.reset()
         self._scheduled = self._copies()
 

@@ -36,8 +36,7 @@ from backupsync_worker.tensors.seeding import fork_rng
 _SIDE: Final = 12
 """The most elements of a miniature in each dimension. An optimizer can still split it in 2, 3, 4 or 6."""
 _FULL_SIZE_ELEMENTS: Final = 50_000_000
-"""Up to this many parameters, an optimizer that fails on miniatures is tried on the real shapes. That takes
-a few gigabytes."""
+"""Up to this size, a few gigabytes, an optimizer that fails on miniatures is tried on the real shapes."""
 _GRADIENT_SIZES: Final = (1.0, 1e-4, 1e3, 1e-2, 10.0, 0.1)
 """The scale of the gradients in each step. Clipping shows only if some steps reach its limit, because most
 optimizers cancel a constant factor. There are as many steps as Lookahead takes until it first acts."""

@@ -29,8 +29,7 @@ class Debugging:
     def __init__(self) -> None:
         self.active = False
         self.between_steps: Callable[[], None] = lambda: None
-        """A callback that the training thread runs between steps, to show the progress of `backupsync run
-        --debug`. Another thread would write into the debugger's prompt."""
+        """Shows the progress on the training thread. Another would write into the debugger's prompt."""
         self.refusing_pid: int | None = None
 
     def refuse_breakpoints(self) -> None:

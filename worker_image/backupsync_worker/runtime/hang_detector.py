@@ -23,8 +23,7 @@ GRACE_TIMEOUTS: Final = 2.0
 """How long a hung worker waits for its program to recover after `wire.stallSeconds`, before it exits, in
 multiples of `wire.timeoutSeconds`. The operator or `backupsync run` waits three such timeouts before it stops
 the worker."""
-_SHOWN_FRAMES: Final = 8
-"""How many of each thread's innermost frames are shown in the report of a hang."""
+_SHOWN_FRAMES: Final = 8  # the innermost of each thread
 
 _log = logging.getLogger(__name__)
 
@@ -65,8 +64,7 @@ class StallTimer:
 
 
 OTHER_STACKS: Final[list[Callable[[], str]]] = []
-"""Callbacks that each return the formatted stack of another process that this one is waiting for, or "". The
-report of a hang shows those stacks instead of this process's own."""
+"""Each returns the stack of a process that this one waits for, or "". A hang's report prefers those."""
 
 
 def handle_hang(action: HangAction, seconds: float, phase: str) -> None:
@@ -112,7 +110,6 @@ def format_dump(who: str, dump: str) -> str:
 
 
 def _summary(frames: list[traceback.FrameSummary]) -> str:
-    """Return a line with `HANG_PREFIX` and the innermost frame of the user's code, or else of a library."""
     user_frames = [
         frame
         for frame in frames

@@ -18,11 +18,9 @@ _PERMANENT: Final = (
     TypeError,
     ValueError,
 )
-"""The exception types that a retry is assumed not to fix, unless the error's message or cause suggests
-otherwise."""
+"""The errors that a retry does not fix, unless their message or cause suggests otherwise."""
 _BROKEN_DATA: Final = (json.JSONDecodeError, UnicodeDecodeError)
-"""The errors of data that cannot be decoded, which count as transient although they are ValueErrors. They
-also occur when a file is read while another worker writes it."""
+"""These are transient, because they also occur when a file is read while another worker writes it."""
 _TRANSIENT_MESSAGES: Final = (
     "PytorchStreamReader",  # torch.load on a partly written file
     "CUDA error",
@@ -56,7 +54,6 @@ def _looks_transient(error: BaseException) -> bool:
 
 
 def _chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield `error` and the exceptions in its chain of causes and contexts, outermost first."""
     seen: set[int] = set()
     link: BaseException | None = error
     while link is not None and id(link) not in seen:

@@ -32,18 +32,14 @@ class ShownOutput:
     def __init__(self) -> None:
         self._records = -1
         self._lock = -1
-        """The descriptor of the lock file that decides whose output `backupsync run` shows. The worker that
-        holds the lock has written its `_name` into the file."""
+        """The descriptor of the lock file, into which the shown worker has written its `_name`."""
         self._name = b""
         self._wants_lock = False
         self._is_starting = False
         self._is_evaluating = False
 
     def install(self, launch: WorkerLaunch, process: int, *, is_script: bool) -> None:
-        """Start copying if `backupsync run` has started the worker. Call this after configuring logging.
-
-        `process` is the local rank; any but 0 copies only its warnings.
-        """
+        """Start copying, after logging is configured. A `process` other than 0 copies only its warnings."""
         if self._start(launch, copies_streams=process == 0) and process == 0:
             self._is_starting = launch.rank == 0
             self._wants_lock = launch.rank == 0 or not is_script  # a script may print only in rank 0

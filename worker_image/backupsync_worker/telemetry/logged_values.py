@@ -27,13 +27,11 @@ class ProcessLog(NamedTuple):
     last_sent: int
     """The ticket of the last gradient that was sent, or -1. Only the sending process knows it."""
     before_push: list[WeightedValues]
-    """The metrics that each micro-batch of this gradient logged before its loss was passed to `push()`."""
+    """What each micro-batch of this gradient logged before its `push()`."""
     after_push: dict[int, list[WeightedValues]]
-    """The metrics that earlier gradients' micro-batches logged after their `push()`, by ticket (mini-batch
-    index). They came too late to be sent with their own gradient. The ticket shows whether that gradient was
-    sent, since a worker with several processes may still abandon a complete one."""
+    """What earlier gradients logged too late to be sent with them, by ticket. The ticket shows whether that
+    gradient was sent, since a worker with several processes may still abandon a complete one."""
     outside: list[WeightedValues]
-    """The metrics that the program logged outside the training loop."""
 
 
 class LoggedValues:
@@ -44,25 +42,17 @@ class LoggedValues:
         self._export = export
         self._pending: list[dict[str, Any]] = []
         self._before_push: list[WeightedValues] = []
-        """What each micro-batch of the current gradient logged before its `push()`."""
         self._after_push: list[WeightedValues] = []
-        """What each micro-batch of the current gradient logged after its `push()`."""
         self._earlier_after_push: dict[int, list[WeightedValues]] = {}
-        """What earlier gradients logged after their `push()`, by ticket, to be sent with the next."""
         self._last_sent = -1
-        self._outside: dict[str, float] = {}
-        """The metrics that were logged outside any micro-batch, such as before the training loop."""
-        self._unpushed: dict[str, float] = {}
-        """What the current micro-batch has logged so far, until its `push()`."""
-        self._target = self._outside
-        """The dictionary that receives the values that are logged now."""
+        self._outside: dict[str, float] = {}  # logged outside any micro-batch
+        self._unpushed: dict[str, float] = {}  # logged in this micro-batch, before its `push()`
+        self._target = self._outside  # receives what is logged now
         self._names: set[str] = set()
         self._undelivered: dict[str, float] = {}
-        """Metrics that were logged outside the training loop or after a `push()`. They are sent again with
-        every gradient until the aggregator accepts one for an update."""
+        """What was logged outside the loop or after a `push()`. It is sent until a gradient is accepted."""
         self.late_weights: dict[str, float] = {}
-        """For each metric that was logged after an earlier gradient's `push()` and is sent with the current
-        gradient, its weight in averages: the total loss weight of that earlier gradient's micro-batches."""
+        """The weight in averages of each metric that an earlier gradient logged after its `push()`."""
 
     def append(self, metrics: dict[str, Any]) -> None:
         """Queue logged metrics for `flush` without reading their values, which is safe in torch.compile."""
@@ -123,11 +113,7 @@ class LoggedValues:
         }
 
     def means(self, logs: Sequence[ProcessLog], *, previous_accepted: bool) -> dict[str, float]:
-        """Return each logged metric's mean over the worker's processes, to be sent with the gradient.
-
-        If the previous gradient was not accepted, the metrics that it carried from outside the training loop,
-        or from after an earlier `push()`, are sent again.
-        """
+        """Return each metric's mean over the worker's processes, with any that were not delivered yet."""
         late = [part for log in logs for part in log.after_push.get(self._last_sent, ())]
         if logs:
             self._last_sent = logs[0].ticket

@@ -15,20 +15,15 @@ from backupsync.protocol.wire.messages import MAX_THREADS
 from backupsync_worker.runtime.stacks import Stack, read_stacks, user_line
 
 INTERVAL_SECONDS: Final = 0.5
-"""The shortest time between two measurements of the CPU use of a script's threads, so that measuring costs
-short steps no more than long ones."""
+"""The shortest time between two measurements, so that they cost short steps no more than long ones."""
 _RELEASE_SECONDS: Final = 0.0002
-"""How long the training loop sleeps to test whether another thread hogs the GIL. In that time, a thread that
-waits for the GIL can wake up and take it."""
+"""How long a probe sleeps. In that time, a thread that waits for the GIL can wake up and take it."""
 _SWITCHES_IF_HELD: Final = 3
-"""The voluntary context switches during a short sleep which show that another thread held the GIL: one to
-sleep, one to wait for the GIL, and one after requesting it. Waiting for a CPU, as on a slow machine, is no
-voluntary context switch."""
+"""The voluntary context switches which show that another thread held the GIL: one to sleep, one to wait for
+the GIL, and one after requesting it. Waiting for a CPU is not voluntary."""
 _KEPT_PROBES: Final = 3
 _MIN_HELD_PROBES: Final = 2
-"""The training loop periodically sleeps to test whether another thread hogs the GIL. This many of the last
-three tests must find a script's thread holding it before the latest holder counts as busy. One is not enough,
-because a single test can meet any thread at work."""
+"""In how many of the kept probes a thread must hold the GIL. A single one can meet any thread at work."""
 _TRAINING_MODULES: Final = ("backupsync", "torch.utils.data.", "multiprocessing.queues")
 """The modules in which a thread begins if it works for the training loop, as those of a DataLoader do."""
 _THREAD_CLOCK: Final = 0b110
@@ -138,4 +133,3 @@ def _describe(shares: Mapping[Thread, float]) -> tuple[ThreadLoad, ...]:
 
 
 SCRIPT_THREADS: Final = ScriptThreads()
-"""Measures how busy the threads are that the user's script has started in this process."""

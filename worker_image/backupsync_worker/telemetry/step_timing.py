@@ -26,8 +26,7 @@ class Usage:
     cpu: float
     run_queue: float
     throttled: float
-    system: float = 0.0
-    """The part of `cpu` that was spent in the kernel."""
+    system: float = 0.0  # the part of `cpu` in the kernel
 
     @staticmethod
     def now() -> "Usage":
@@ -105,7 +104,6 @@ class RunQueue:
         return total / 1e9
 
     def _scan_threads(self) -> None:
-        """Open the `schedstat` files of new threads, and close those of threads that have ended."""
         threads = set(os.listdir(self._tasks))  # noqa: PTH208 -- names only
         for ended in self._open.keys() - threads:
             os.close(self._open.pop(ended))

@@ -64,7 +64,7 @@ class DataShardOpener:
     """
 
     def __init__(self, dataset: Any) -> None:
-        """Copy the dataset and the random state. Call this before `dataset.shard` is first called."""
+        """Create it before `dataset.shard` is first called."""
         self._python_state = random.getstate()
         self._numpy_state = np.random.get_state()
         self._torch_state = torch.get_rng_state()

@@ -32,11 +32,9 @@ from backupsync_worker.data.streams.stream_progress import JobLink, StreamMessag
 from backupsync_worker.data.streams.stream_reader import StartComparison
 
 _TICKETS_AHEAD: Final = 2
-"""How many mini-batches a worker has been assigned but not yet trained on: its current one and the next. A
-replacement goes back by this many when it estimates its predecessor's position in a data shard."""
+"""The mini-batches that a worker has but has not trained on. A replacement's estimate goes back by these."""
 _REMEMBERED_TICKETS: Final = 4
-"""For how many of its latest gradients a worker remembers the mini-batches of its data shard, so that it can
-read them again if those gradients are not applied."""
+"""For how many gradients a worker remembers the mini-batches, to read them again if those are not applied."""
 _STATE_REMEDY: Final = (
     "if every example matters, give the data shard state_dict() and load_state_dict(), or remove the "
     "dataset's shard() method"
@@ -54,8 +52,6 @@ _NO_SAVED_STATE: Final = (
     "order differs, or if the position is an estimate",
     "if every example matters, keep the number of workers, or remove the dataset's shard() method",
 )
-"""The warning that a data shard is read again from its start: it has `load_state_dict`, but the job has saved
-no state of it."""
 _NOT_REWOUND: Final = (
     reasons.SHARE_TAKEN_OVER,
     "the job has returned to a checkpoint that does not say how far each data shard was read, so the "
@@ -151,11 +147,9 @@ class DataShardStream:
         self._uses_state = readers.reader(own).uses_state
         self._progress: dict[DataShard, StreamProgress] = {}
         self._held: tuple[DataShard, ...] = (own,)
-        self._current = own
-        """The data shard of the mini-batch that was requested last."""
+        self._current = own  # that of the mini-batch that was requested last
         self._reads: DataShardReads | None = None
-        """The data shards and mini-batches that the aggregator's latest assignment says to read. None if the
-        worker reads its own data shard and counts the mini-batches itself."""
+        """What the latest assignment says to read; None if the worker counts the mini-batches itself."""
         self._latest_assign: Assign | None = None
 
     def give_up_other_data_shards(self, why: Mobility = "not-copyable") -> bool:
@@ -224,7 +218,6 @@ class DataShardStream:
         return reads if are_own or self._readers.opener is not None else None
 
     def _data_shard_for(self, batch: DataShardBatch) -> DataShard:
-        """Return the data shard that `batch` names, or the worker's own if it cannot open any other."""
         return self._own if self._readers.opener is None else batch.shard
 
     def _keep_only(self, held: tuple[DataShard, ...]) -> None:
@@ -245,11 +238,7 @@ class DataShardStream:
         self._link.send(DataShardRestored(batch.shard, is_exact))
 
     def _continue_own_count(self, assign: Assign, previous: Assign | None) -> None:
-        """Set the position in the worker's own data shard, when the aggregator names no mini-batches.
-
-        The position changes only at the start, or with a new aggregator, which may have returned to a
-        checkpoint.
-        """
+        """Set the position at the start, and for a new aggregator, which may have gone back."""
         position = self._position
         has_new_aggregator = previous is not None and previous.epoch != assign.epoch
         if position.has_begun and not has_new_aggregator:
@@ -320,11 +309,7 @@ class DataShardStream:
         return self._progress[data_shard]
 
     def _send(self, data_shard: DataShard, message: StreamMessage) -> None:
-        """Send the aggregator a message about `data_shard`, a part of the streamed dataset.
-
-        Unless the aggregator assigns data shards and this worker can open others' too, a saved state is sent
-        without naming its data shard, and `DataShardRestored` is not sent at all.
-        """
+        """Name the data shard only if the aggregator assigns them, and this worker can open any of them."""
         is_named = self._reads is not None and self._readers.opener is not None
         if isinstance(message, StreamState) and is_named:
             self._link.send(structs.replace(message, shard=data_shard))

@@ -72,8 +72,7 @@ def shares_shuffle_buffer(whole: list[Any], parts: list[Any]) -> bool:
 def divides_skip_or_take(whole: list[Any], parts: list[Any]) -> bool:
     """Whether a split by files has divided the count of a `skip` or `take` among the data shards.
 
-    Each then counts in its own files, so together they have other examples than the whole stream. The
-    arguments are those of `shares_shuffle_buffer`.
+    Each then counts in its own files, so together they have other examples than the whole stream.
     """
     for part in parts:
         split = node_split(part)

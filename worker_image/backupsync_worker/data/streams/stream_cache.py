@@ -14,23 +14,15 @@ from backupsync_worker.data.example_copies import copy_example
 from backupsync_worker.data.streams.stream_sampler import StreamSample
 
 CACHE_BYTES: Final = 256 << 20
-"""The memory limit for a worker's cache of a stream's recent mini-batches. The cache includes those that it
-has read past, because it may be assigned one whose worker was late or lost."""
+"""The cache also keeps mini-batches that were read past, as a late or lost worker's may be assigned."""
 _UNKNOWN_TYPE_BYTES: Final = 1 << 20
-"""The smallest size that the cache of mini-batches assumes for an object of unknown type, which may hold
-memory that Python does not see."""
+"""The least size of an object of unknown type, which may hold memory that Python does not see."""
 _TENSOR_BYTES: Final = 640
-"""The estimated memory of a tensor besides its elements: the Python object, and the tensor and its storage in
-C++."""
-_ARRAY_BYTES: Final = 192
-"""The estimated memory of a NumPy array or scalar besides its elements."""
-_ALLOCATION_BYTES: Final = 16
-"""The estimated memory that the allocator adds to the size of each Python object."""
-_ENTRY_BYTES: Final = 256
-"""The estimated memory that the cache of a stream's mini-batches needs for the bookkeeping of each one,
-besides its examples."""
-_PIXEL_BYTES: Final = 4
-"""The bytes in which PIL stores a colour pixel."""
+"""The memory of a tensor besides its elements: the Python object, and the tensor and its storage in C++."""
+_ARRAY_BYTES: Final = 192  # the same for a NumPy array or scalar
+_ALLOCATION_BYTES: Final = 16  # what the allocator adds to each Python object
+_ENTRY_BYTES: Final = 256  # the cache's own memory for each mini-batch
+_PIXEL_BYTES: Final = 4  # PIL's memory for a colour pixel
 _EMPTY_DICT_BYTES: Final = sys.getsizeof({})
 _SCALARS: Final = (int, str, float, bytes, bytearray, type(None))
 
@@ -74,8 +66,7 @@ class BatchCache:
 
 
 _counted_bases: Final[WeakValueDictionary[int, Any]] = WeakValueDictionary()
-"""The arrays and storages whose whole size was already counted for one of their views, by `id`. Further views
-of them count only their own bytes towards the cache's limit."""
+"""The arrays and storages whose whole size was already counted for one of their views, by `id`."""
 
 
 def size_of(example: Any) -> int:
@@ -101,9 +92,8 @@ def size_of(example: Any) -> int:
 
 
 def _base_bytes(base: Any, view_bytes: int) -> int:
-    """Return the extra bytes that a cached view of `view_bytes` keeps alive through its array or storage.
+    """Return the extra bytes that a view keeps alive through its `base`, which only the first one counts.
 
-    Only the first view of `base` counts it, and later ones get 0, as does a view of all of it or of a memmap.
     It counts for at most half of the cache, so that the first row of a large file does not evict all others.
     """
     if isinstance(base, np.memmap) or not isinstance(base, np.ndarray | torch.UntypedStorage):

@@ -35,14 +35,12 @@ class StreamBatching(Struct, frozen=True):
     seed: int
     batch_size: int
     unit: int
-    """The last mini-batch of an epoch is truncated to a multiple of this many examples: `batchSize` with
-    `dropLast`, and otherwise 1."""
+    """An epoch's last mini-batch is cut to a multiple of this: `batchSize` with `dropLast`, and else 1."""
     rank: int | None
     """The `rank` of the data shard that is read; None if every worker reads the whole stream."""
     shards: int
     freezes_epoch: bool = False
-    """Whether the stream's `set_epoch` is always called with 0. That is done if another epoch would change
-    which examples the stream has, as with `take` or `skip` after a shuffle."""
+    """Whether `set_epoch` always gets 0, as another epoch would change which examples the stream has."""
 
 
 class Cursor:
@@ -58,14 +56,10 @@ class Cursor:
         self.epoch_start = number
         self.number = number
         self.micro_batch_size = micro_batch_size
-        """The examples in a micro-batch. The cursor copies the examples after reading so many, because a
-        DataLoader would collate at that point, and the stream may then reuse their memory."""
-        self.read_seconds = 0.0
-        """The seconds spent so far on reading the stream's current epoch."""
+        """So many examples are copied at a time, as a DataLoader collates them and lets their memory go."""
+        self.read_seconds = 0.0  # in the current epoch
         self.restored_state: bytes | None = None
-        """If the stream was restored from a saved state, its encoded `state_dict` one mini-batch later. It is
-        used to check that the next epoch does not begin at the restored position too. None if the stream was
-        not restored, or once that check has run."""
+        """The `state_dict` one mini-batch after a restore, until the next epoch's start has been checked."""
         self.error: Exception | None = None
         """What a read has raised. The iterator would now seem to have ended, so it must not be read on."""
         self.seeds = StreamSeeds()
@@ -146,11 +140,7 @@ class Cursor:
         return examples
 
     def _set_epoch(self) -> None:
-        """Call the dataset's `set_epoch` and, if it is divided among workers, seed its own random generators.
-
-        Until the first example is read, these generators agree in all workers, because they may be used to
-        divide the data.
-        """
+        """Data shards get equal generators until their first example, as those may divide the data."""
         if self.batching.rank is not None:
             seed_kept_generators(self.batching.seed, "pass", self.epoch)
         if callable(set_epoch := getattr(self.dataset, "set_epoch", None)):
@@ -209,10 +199,7 @@ def _augmenting_generators(data_shard: Any) -> list[tuple[Any, str]]:
 
 
 def _one_pass(iterator: Iterator[Any]) -> Iterator[Any]:
-    """Yield examples as a DataLoader reads them: with `next()` alone, up to the first StopIteration.
-
-    A stream that is its own iterator may start over at another `iter()`, or at a `next()` after its end.
-    """
+    """Call only `next()`, as a DataLoader does. A stream may start over at `iter()`, or after its end."""
     while True:
         try:
             example = next(iterator)

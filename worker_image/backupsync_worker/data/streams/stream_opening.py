@@ -42,14 +42,11 @@ _DIVIDED_COUNT: Final = Remark(
 class OpenStream(NamedTuple):
     """A streamed dataset (`IterableDataset`) that a worker has prepared for reading, with its reader."""
 
-    stream: Any
-    """The whole streamed dataset or, if it is sharded, the worker's own shard of it."""
-    read: StreamReader | DataShardReaders
-    """Returns the examples of a mini-batch. A loader process gets a copy of it."""
+    stream: Any  # or the worker's own data shard
+    read: StreamReader | DataShardReaders  # a loader process gets a copy
     progress: StreamProgress | DataShardStream
     uses_state: bool
     wrong_split: Remark | None = None
-    """What is wrong with the way in which the stream is divided among the workers, if anything."""
 
 
 def open_stream(
@@ -62,14 +59,10 @@ def open_stream(
     *,
     is_other_dataset: bool,
 ) -> OpenStream:
-    """Prepare an `IterableDataset` for reading: all of it, or this worker's data shard if it is sharded.
+    """Prepare a stream for reading: all of it, or the data shard `own` if it is sharded.
 
-    `own` is the data shard of the worker's rank, and `reading` says whether to begin it, to take it over from
-    an earlier worker, or to read the whole stream. `submit` passes a task to the returned reader, which may
-    run in a loader process.
-
-    Unless it reads the whole stream, the reader saves the stream's state, from which another worker can
-    continue. `is_other_dataset` means that a script has switched to this dataset from another one.
+    `submit` passes a task to the returned reader, wherever it runs. `is_other_dataset` means that a script
+    has switched to this dataset from another one.
     """
     saves_state = reading != "all"
     create_reader = partial(create_reader, saves_state=saves_state, cache=BatchCache())
@@ -103,11 +96,7 @@ def open_stream(
 
 
 def _own_data_shard(dataset: Any, rank: int, total: int) -> Any:
-    """Return this worker's data shard of a stream, or None if every worker reads all of it.
-
-    A stream that `split_dataset_by_node` has split with a world size of 1 counts as not sharded. Raises
-    ProgramError if the method `shard` returns nothing.
-    """
+    """Return this worker's data shard, or None if every worker reads the whole stream."""
     if (split := hugging_face.node_split(dataset)) is not None:
         return dataset if split.world_size > 1 else None
     if not has_shard_method(dataset):
@@ -129,7 +118,6 @@ def has_shard_method(dataset: Any) -> bool:
 
 
 def _wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
-    """Return the problem if `split_dataset_by_node` has split for another rank or world size above 1."""
     split = hugging_face.node_split(dataset)
     if split is None or split.world_size == 1 or split == (rank, total):
         return None

@@ -35,13 +35,11 @@ _INEXACT_DATA_SHARD: Final = (
     "no action is needed unless every example matters; plain PyTorch loses such a buffer too",
 )
 BEHIND_ITERATIONS: Final = 4
-"""A worker is reported as catching up in a streamed dataset if its position is behind the mini-batch that it
-needs by more than this many mini-batches per worker of the job. A stream that is merely slow is one or two
-behind."""
+"""How many mini-batches per worker a reader must be behind to count as catching up. A stream that is merely
+slow is one or two behind."""
 _SEEK_FACTOR: Final = 2.0
-"""How long restoring a stream's state may take before the worker stops reporting progress, and may count as
-hung. It is a multiple of the time that reading the epoch up to that state took, because a restore may read
-all of that again in one call."""
+"""For how long a restore counts as progress, as a multiple of the time that reading the epoch up to that
+state took. A restore may read all of that again in one call."""
 
 
 class JobLink(NamedTuple):
@@ -49,10 +47,8 @@ class JobLink(NamedTuple):
 
     send: Callable[[StreamMessage], None]
     notice: reasons.Notice
-    progress: Callable[[], None]
-    """Called during a long read of the stream, to show that the worker does not hang."""
+    progress: Callable[[], None]  # shows during a long read that the worker does not hang
     workers: int
-    """The job's number of workers."""
 
 
 class StreamProgress:
@@ -70,8 +66,7 @@ class StreamProgress:
         self._uses_state = uses_state
         self._submit = submit
         self._link = link
-        self._given: Snapshot | None = None
-        """The snapshot that the reader will restore at its next read."""
+        self._given: Snapshot | None = None  # to be restored at the next read
         self._report: Future[Report] | None = None
         self._is_catching_up = False
         self._awaits_start = True

@@ -38,14 +38,11 @@ from backupsync_worker.data.streams.stream_start import StartRecorder, start_of_
 ENDLESS: Final = sys.maxsize
 """The number of passes in a job that does not count epochs."""
 PROGRESS_SECONDS: Final = 1.0
-"""How long a stream's reader reads towards a requested mini-batch before it returns without it, so that the
-worker can report progress and ask again."""
+"""How long a reader reads towards a mini-batch before it returns, so that the worker can report progress."""
 _KEPT_SNAPSHOTS: Final = 8
-"""How many of its own snapshots of the stream's state a reader keeps. With them it can go back to a
-mini-batch that is requested after the cache has evicted it."""
+"""With these, a reader can go back to a mini-batch that the cache has evicted."""
 _AWAITED_BATCHES: Final = 1 + PREFETCH_FACTOR
-"""How many requested mini-batches that it has not reached yet a reader remembers: the one that the worker
-waits for, and those that it prefetches."""
+"""The mini-batch that the worker waits for, and those that it prefetches."""
 
 
 class Exchange(NamedTuple):
@@ -70,13 +67,11 @@ class Report(NamedTuple):
     """A stream reader's position (its next mini-batch), and what has happened since its last report."""
 
     position: int
-    snapshot: Snapshot | None
-    """The newest snapshot of the stream's state that the reader has taken since its last report, if any."""
+    snapshot: Snapshot | None  # the newest
     problem: UnusableStateError | None
     """Why the reader has stopped using snapshots, if it has since its last report."""
     was_exact: bool | None
-    """Whether the stream continued with its original examples after it was restored from a saved state; None
-    if it was not restored since the last report."""
+    """Whether the stream continued with its original examples after a restore; None without one."""
     cannot_restart: bool = False
     """Whether the stream had no examples in a pass although an earlier one had, which has ended the data."""
     start: bytes | None = None
@@ -130,18 +125,14 @@ class StreamReader:
         self._has_one_position = starts_where_it_stopped(dataset)
         self._is_unread = True
         self._first_state: Any = None
-        """The stream's `state_dict` from before its first epoch, which is loaded to rewind the stream. It is
-        kept only for a stream whose new iterators may continue where the last one stopped. It is never sent
-        to the aggregator, so it need not be small."""
+        """The `state_dict` that rewinds a stream whose new iterators continue where the last one stopped."""
         self._passes = passes
         self._epoch_starts = [0]
-        """The index of each epoch's first mini-batch, for the epochs reached so far. It does not grow while
-        the reader uses a copy of the dataset that was restored from a saved state."""
+        """The first mini-batch of each epoch so far. It does not grow while a restored copy is read."""
         self._end: int | None = None
         self._cannot_restart = False
         self._cursor: Cursor | None = None
-        """The position in the stream; None if the next read must open or restore the stream. There is only
-        one, because the iterators of a stream may share their position."""
+        """None until the stream is opened or restored. There is one, as iterators may share a position."""
         self._position = 0
         self._cache = cache or BatchCache()
         self._sampler = StreamSampler()
@@ -156,16 +147,11 @@ class StreamReader:
         self._problem: UnusableStateError | None = None
         self._was_exact: bool | None = None
         self._no_snapshot_before = 0
-        """The number of the mini-batch before which the reader does not save the stream's state; 0 for no
-        limit. After a restore that lost the stream's shuffle buffer, it is the mini-batch that the reader is
-        heading for, since a second restore before that point would lose another buffer."""
+        """After a restore has lost a shuffle buffer, the requested mini-batch. A second restore before it
+        would lose another buffer."""
 
     def __call__(self, task: int | Exchange | CompareStart) -> Any:
-        """Return the examples of mini-batch number `task`, or the `Report` for an `Exchange`.
-
-        Returns [] past the end of the stream, and None if the mini-batch was not reached in time, so that the
-        caller must ask again.
-        """
+        """Answer a task. A mini-batch is [] past the stream's end, and None if it was not reached in time."""
         if isinstance(task, Exchange):
             return self._exchange(task)
         if isinstance(task, CompareStart):
@@ -287,7 +273,6 @@ class StreamReader:
                 self._dataset.load_state_dict(copy.deepcopy(self._first_state))
 
     def _restore_from_snapshot(self, start: int, number: int) -> Cursor | None:
-        """Restore the latest usable snapshot between mini-batches `start` and `number`, if there is one."""
         snapshots = [snapshot for snapshot in (self._given, *self._snapshots) if snapshot is not None]
         usable = [snapshot for snapshot in snapshots if start < snapshot.number and snapshot.end <= number]
         if not self.uses_state or not usable:

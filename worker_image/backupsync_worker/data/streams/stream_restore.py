@@ -26,8 +26,7 @@ from backupsync_worker.tensors.generator_states import global_generators
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 _SHARED_BYTES: Final = 16 << 20
-"""The size from which a copy of a streaming dataset shares an array with the original. So large an array is
-assumed to be data that the dataset only reads."""
+"""So large an array is taken for data that the stream only reads, and is shared with its copies."""
 _SHARED_TYPES: Final = (
     type,
     ModuleType,
@@ -57,12 +56,10 @@ class _Attempt(NamedTuple):
 def restore(
     dataset: Any, snapshot: Snapshot, micro_batch_size: int, *, must_be_exact: bool
 ) -> tuple[Cursor, bool]:
-    """Load a saved state into a copy of a streaming dataset, and check that it continues as it did before.
+    """Load a snapshot into a copy of the stream, and check that it continues as it did before.
 
-    The check reads the next mini-batches, and compares them with the hash in `snapshot`. Returns the copy's
-    reader, positioned after them, and whether the restore is exact: it keeps the original order. Raises
-    UnusableStateError if it fails, or if it is inexact despite `must_be_exact`. An inexact restore of a
-    dataset that sets its own seed may also raise it, as the seed may decide which examples are held out.
+    Returns the copy's cursor after the checked mini-batches, and whether they were the original ones. Raises
+    UnusableStateError if it fails, or if it is inexact but must not be.
     """
     drops_buffer = has_shuffle_buffer(dataset)
     if drops_buffer and must_be_exact:  # a rare source's buffer may not show in the checked examples
@@ -154,10 +151,9 @@ def _errors_of_stream() -> Iterator[None]:
 
 
 def copy_of_stream(dataset: Any, *, shares_kept_generators: bool = True) -> Any:
-    """Deep-copy a streaming dataset, but share its large arrays, any model, and some random generators.
+    """Deep-copy a stream, but share its large arrays, any model, and the global random generators.
 
-    The global generators are always shared. With `shares_kept_generators`, so are the program's own generator
-    objects that BackupSync reseeds, so that reseeding them also affects the copy.
+    With `shares_kept_generators`, the program's own reseeded generators are shared too.
     """
     generators = KEPT_GENERATORS.reseeded() if shares_kept_generators else global_generators()
     shared = {id(generator): generator for generator in generators}

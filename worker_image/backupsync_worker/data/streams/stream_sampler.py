@@ -9,25 +9,19 @@ from backupsync_worker.data.fingerprints import evenly_spaced, fingerprint
 
 MIN_INTERVAL_SECONDS: Final = 2.0
 MAX_INTERVAL_SECONDS: Final = 20.0
-"""The longest interval in which a worker hashes one or two mini-batches of a stream, to compare them with
-other workers. Workers of similar speed then hash a common mini-batch at least once a minute."""
+"""With intervals up to this, workers of similar speed hash a common mini-batch at least once a minute."""
 TIME_PER_HASH: Final = 400
-"""The interval in which a worker hashes one or two mini-batches of a stream to compare them with other
-workers, as a multiple of the time that one hash takes. Hashing thus costs at most 0.5 % of its time. The
-interval is kept between `MIN_INTERVAL_SECONDS` and `MAX_INTERVAL_SECONDS`, so very slow hashes cost more."""
+"""The interval as a multiple of one hash's time, within those limits. Hashing then costs at most 0.5 %."""
 _EXAMPLES: Final = 8
-"""How many examples of a mini-batch are hashed to compare a stream between workers. A few suffice, because a
-different order changes nearly all of them."""
+"""A few examples of a mini-batch suffice, because a different order changes nearly all of them."""
 _KEPT: Final = 16
-"""How many of the latest hashes of mini-batches a stream's reader attaches to every mini-batch that it
-returns. They are repeated, since a prefetched mini-batch may never reach the worker."""
+"""How many hashes are repeated with every mini-batch, since a prefetched one may never reach the worker."""
 
 
 class StreamSample(NamedTuple):
     """The hash of one of a stream's mini-batches, by which workers check that they read the same data."""
 
-    serial: int
-    """The sequence number of this hash among those of its reader, from 1."""
+    serial: int  # among the hashes of its reader, from 1
     number: int
     digest: bytes
 

@@ -43,15 +43,11 @@ _SET_STATE: Final[dict[str, Callable[[Any], None]]] = {
 
 @dataclass
 class _SeedCalls:
-    """Records which global random generators a streamed dataset seeds while one mini-batch is read."""
-
     seeded: dict[str, bytes] = field(default_factory=dict)
-    """The global random generators that a streamed dataset's code has seeded during this read, by module
-    name, each with a hash of its state before that."""
+    """A hash of the state of each generator before the stream seeded it, by the name of its module."""
     are_ignored: bool = False
 
     def before_seed(self, name: str) -> None:
-        """Record that a streamed dataset's code is about to seed the global generator of module `name`."""
         if name not in self.seeded:
             self.seeded[name] = _hash_of_state(name)
 
@@ -73,11 +69,7 @@ _calls: Final = _SeedCalls()
 
 
 class _NotingBase(_random.Random):
-    """Intercepts `seed` and `setstate` of Python's global generator, to record a streamed dataset's calls.
-
-    It comes after `random.Random` in the method resolution order, so that class's calls of `super()` arrive
-    here.
-    """
+    """Follows `random.Random` in the method resolution order, so that its calls of `super()` arrive here."""
 
     def seed(self, value: Any = None) -> None:
         if self is _PYTHON_GENERATOR and value is not None:
@@ -92,14 +84,11 @@ class _NotingBase(_random.Random):
 
 
 class _NotingRandom(random.Random, _NotingBase):
-    """The class of Python's global generator while a streamed dataset is read. It records calls of `seed`."""
+    """The class of Python's global generator while a stream is read."""
 
 
 class MT19937(np.random.MT19937):
-    """Replaces NumPy's global bit generator while a stream is read, to record calls of `np.random.seed`.
-
-    It has the name of its base class, because NumPy recognizes a state by that name.
-    """
+    """Records calls of `np.random.seed`. It has its base's name, by which NumPy recognizes a state."""
 
     def _legacy_seeding(self, seed: Any) -> None:
         if self is _NUMPY_GENERATOR and seed is not None:
@@ -131,11 +120,10 @@ class StreamSeeds:
 
     @contextmanager
     def reading(self, seed: Callable[[], None], *, ignores_seeds: bool = False) -> Iterator[None]:
-        """Set up the global random generators for a block that reads one mini-batch from a streamed dataset.
+        """Call `seed`, restore the generators that the stream has seeded, and note those that the block
+        seeds.
 
-        First `seed` seeds all generators. Those that the dataset has seeded earlier then get their states
-        back, and those that it seeds in the block are recorded. With `ignores_seeds`, its calls that seed
-        have no effect. That is for a restored dataset that would seed again in the middle of an epoch.
+        `ignores_seeds` is for a restored stream that would seed again in the middle of an epoch.
         """
         with _noting_generators():
             _calls.seeded = dict.fromkeys(_GET_STATE, b"")  # so that our own seeds cost no hash

@@ -11,29 +11,19 @@ from backupsync_worker.data.streams.state_encoding import encode_state, example_
 from backupsync_worker.data.streams.stream_cursor import Cursor, StreamBatching
 
 FIRST_INTERVAL_SECONDS: Final = 0.25
-"""The time between the first two snapshots of a stream's `state_dict`. It is short, so that a job that has
-just started has a snapshot too, and doubles after each one."""
+"""It is short, so that a job that has just started has a snapshot too, and doubles after each one."""
 MAX_INTERVAL_SECONDS: Final = 15.0
-"""The longest interval between two snapshots of a stream's `state_dict`. A snapshot is usable at most one
-interval after it was taken, so a restored stream repeats at most two intervals of reading."""
+"""A snapshot is usable one interval after it was taken, so a restore repeats at most two intervals."""
 MIN_CHECKED_EXAMPLES: Final = 32
-"""The fewest examples that are hashed after a snapshot of a stream, unless the epoch ends first, to check
-later that a restored stream continues with the same ones. Fewer could be equal by chance although the order
-has changed."""
+"""The fewest examples that are hashed after a snapshot. Fewer could be equal by chance in another order."""
 MAX_CHECKED_EXAMPLES: Final = 1024
 MAX_HASH_SECONDS: Final = 0.1
-"""The time after which a worker stops hashing the examples that follow a snapshot of a stream, once it has
-`MIN_CHECKED_EXAMPLES`. Fewer examples are thus checked if they are large, so that hashing takes under 1 % of
-a worker's time."""
+"""After this time, no more than the fewest examples are hashed, so that hashing takes under 1 % of the
+time."""
 _ALL_DATA_SHARDS_BYTES: Final = 16 << 20
-"""The size limit for the saved states of all data shards of a stream together. Every checkpoint holds them
-all."""
-_HEADER_BYTES: Final = 1024
-"""The bytes that a snapshot of a stream reserves for its fields other than the `state_dict` and the states of
-random generators."""
-_RANDOM_STATE_BYTES: Final = 6 << 10
-"""The bytes that a snapshot of a stream reserves for the state of one global random generator. The largest
-state is torch's, with 5,056 bytes."""
+"""The limit for the states of all data shards together, since every checkpoint holds them all."""
+_HEADER_BYTES: Final = 1024  # for a snapshot's other fields
+_RANDOM_STATE_BYTES: Final = 6 << 10  # torch's is the largest, with 5,056 bytes
 
 
 class UnusableStateError(Exception):
@@ -51,11 +41,9 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     read_seconds: float
     """How long it took to read the stream from the start of the epoch up to this snapshot."""
     end: int = 0
-    """The number of the first mini-batch that a stream restored from this snapshot can deliver. Those from
-    `number` up to it are read only to check the restore."""
+    """The first mini-batch that a restored stream can deliver. Those before it only check the restore."""
     digest: bytes = b""
-    """The hash of the mini-batches that follow the snapshot, which a restored stream must reproduce. It
-    leaves out the first one, which a restore may read with other random numbers."""
+    """The hash of those, except the first, which a restore may read with other random numbers."""
     seeds_before: bytes = b""
     """The encoded states of the global generators that the stream has seeded, before `number` is read."""
     seeds_after: bytes = b""
@@ -68,10 +56,7 @@ def has_state(dataset: Any) -> bool:
 
 
 class SnapshotTaker:
-    """Takes periodic snapshots of a stream's `state_dict`, and hashes the examples that follow each one.
-
-    Call `before` and `after` around each read of one `Cursor`. Both may raise UnusableStateError.
-    """
+    """Takes periodic snapshots of one `Cursor`. Its methods may raise UnusableStateError."""
 
     def __init__(self) -> None:
         self._interval_seconds = FIRST_INTERVAL_SECONDS
@@ -100,11 +85,7 @@ class SnapshotTaker:
         self._due_at = time.monotonic() + self._interval_seconds
 
     def after(self, cursor: Cursor, examples: list[Any]) -> Snapshot | None:
-        """Hash the `examples` just read, and return the snapshot in progress once it is complete.
-
-        The hash is for checking a restore, and leaves out the first mini-batch. It is complete once enough
-        examples are hashed, or the epoch ends (no `examples`) after at least one.
-        """
+        """After each read, hash its `examples`, and return the snapshot in progress once it is complete."""
         pending = self._pending
         if pending is None:
             return None

@@ -179,10 +179,7 @@ def _at_first_epoch(stream: Any) -> ExitStack:
 
 
 def hash_changing_seeds(stream: Any) -> bytes:
-    """Hash the stream's seeds that may come from the clock, the process ID or the system's entropy.
-
-    Its copies share such a seed, but the next process has another.
-    """
+    """Hash the seeds that its copies share but the next process may not, as from the clock or entropy."""
     reseeded = set(map(id, KEPT_GENERATORS.reseeded()))
     seeds: list[Any] = []
     small_seeds: list[int] = []

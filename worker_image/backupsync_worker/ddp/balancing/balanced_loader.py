@@ -28,11 +28,9 @@ from backupsync_worker.ddp.balancing.global_batches import (
 from backupsync_worker.ddp.start import Rank
 
 _BLOCK: Final = 4
-"""The number of consecutive batches for which the ranks' batch sizes stay fixed, so that they need only one
-lookup in torch's store."""
+"""For how many batches the sizes stay fixed, so that they need only one lookup in torch's store."""
 _FIRST_STEPS: Final = 4
-"""Once a script has multiplied its loss by `loader.weight` correctly in this many steps, a step that does not
-is always an error. Before that it only causes a warning, as long as the weight is still 1."""
+"""After this many steps with `loader.weight`, one without is an error, even while the weight is 1."""
 _USE_WEIGHT: Final = (
     "multiply a mean loss by the weight of its own batch, as in (loss * loader.weight).backward(); if the "
     "loop fetches ahead or leaves out batches, iterate over ((batch, loader.weight) for batch in loader) in "
@@ -40,14 +38,11 @@ _USE_WEIGHT: Final = (
     f"ranks, as in the Trainer: {GUIDE} has the steps for it, and for Accelerate and Lightning"
 )
 _TRIAL_BATCHES: Final = 1
-"""How many batches a script may train on, for example to check its model, and then begin the same epoch again
-without a warning about a repeated order."""
+"""How many batches a script may train on to check its model, and begin the epoch again without a warning."""
 _balancer: Final = cache(Balancer)
-"""Returns the `Balancer`, which chooses the ranks' batch sizes, for a dataset's length and size limits. It is
-cached, so that a script that makes a new loader in each epoch keeps its batch sizes."""
+"""It is cached, so that a script that makes a new loader in each epoch keeps its batch sizes."""
 _recent_epochs: Final[MutableMapping[object, list["_Epoch"]]] = WeakIdKeyDictionary()
-"""The last shuffled epochs of each dataset, for warning if an epoch repeats the previous order. They are kept
-by dataset, as a script may make a new loader in each epoch."""
+"""The last shuffled epochs. They are kept by dataset, as a script may make a new loader in each epoch."""
 
 
 @dataclass
@@ -56,46 +51,35 @@ class _Batch:
 
     size: int
     weight: float | None
-    """The factor for the batch's loss: its size over the mean size in all ranks. None if torch's store has
-    failed, so that the ranks could not agree on their sizes."""
-    key: str
-    """The key in torch's store that holds all ranks' sizes for this batch and a few adjacent ones."""
-    first: bool
-    """Whether this is the first batch that its epoch delivers."""
+    """The batch's size over the mean size in all ranks; None if torch's store has failed."""
+    key: str  # of all ranks' sizes in torch's store
+    first: bool  # in its epoch
     usual_size: int
-    """The batch size that is currently chosen for this rank's speed. This batch's actual `size` differs from
-    it only if it is an epoch's short last batch."""
+    """The size for this rank's speed, of which only an epoch's last batch falls short."""
     loading: float = 0.0
-    """The seconds that a loader process took to load the batch, divided by the number of loader processes; 0
-    without any."""
+    """The seconds that a loader process took for the batch, divided by the number of those processes."""
     iteration_at_fetch: int = 0
     passes_at_fetch: int = 0
-    """How many backward passes the rank had run when the script got this batch."""
     read: bool = False
-    """Whether the script has read the loss factor `loader.weight` for this batch before its backward pass."""
+    """Whether the script has read `loader.weight` for this batch before its backward pass."""
     abandoned: bool = False
     """Whether the script left its loop over the loader without a backward pass on this batch."""
 
 
 @dataclass
 class _Epoch:
-    """The state of one loop of the script over the balanced loader."""
-
     number: int
     """How many epochs were trained before this one. The number identifies the epoch in all ranks."""
-    skipped: int
-    """How many batches `skip_first_batches` leaves out at the start of the epoch."""
+    skipped: int  # by `skip_first_batches`
     order: str = ""
     """Identifies the epoch's order of examples among the ranks; empty until a batch is drawn."""
     first_indices: list[int] | None = None
-    """The dataset indices of all ranks' first batches of the epoch, which are compared to detect an epoch
-    that repeats the previous order. None unless the sampler shuffles."""
+    """The first global batch, by which a repeated order is noticed; None unless the sampler shuffles."""
     trained_batches: int = 0
     drawn: deque[_Batch] = field(default_factory=deque)
     """The batches that the sampler has drawn, and the loader has not delivered yet."""
     in_step: bool = True
-    """Whether the script is known to train on the batch that it fetched last. It becomes False if the script
-    fetches ahead or in another thread, and the epoch's batches are then no longer timed."""
+    """Whether the script trains on the batch that it fetched last. If not, the batches are not timed."""
 
 
 class BalancedLoader:
@@ -115,13 +99,9 @@ class BalancedLoader:
         self._current: tuple[_Epoch, _Batch] | None = None
         self._end_iteration: Callable[[], None] = lambda: None
         self._ended_at: int | None = None
-        """How many backward passes the rank had run when the loader was last exhausted. Further passes that
-        use the loss factor `loader.weight` without a new batch show that the script trains on stored
-        batches."""
+        """The backward passes when the loader was last exhausted. Any later one uses a stored batch."""
         self._first_read_at: int | None = None
-        """How many backward passes the rank had run when the script first read the loss factor
-        `loader.weight` without having fetched a batch. Another such read after further passes suggests that
-        it trains on a different loader."""
+        """The backward passes when `loader.weight` was first read without a batch, as for another loader."""
         self._skip = 0
         self._weight: float | None = 1.0
         self._divided = copy.copy(loader)
@@ -285,7 +265,6 @@ class BalancedLoader:
         self._report_misuse(balancer, cause)
 
     def _check_order(self, balancer: Balancer, epoch: _Epoch) -> None:
-        """Warn if a shuffled epoch has the same order as the one before. Call it for each trained batch."""
         epoch.trained_batches += 1
         if epoch.trained_batches != _TRIAL_BATCHES + 1 or epoch.first_indices is None:
             return

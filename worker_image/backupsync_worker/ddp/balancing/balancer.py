@@ -21,15 +21,11 @@ from backupsync.reasons import Remark
 from backupsync_worker.ddp.reporter import Reporter
 
 _REPORTED: Final = 4
-"""How many of its latest step times a rank keeps in torch's store. It keeps several, as rank 0 may read just
-before or after it writes."""
+"""How many step times a rank keeps in torch's store. Rank 0 may read just before or after it writes."""
 _MAX_LEAD: Final = 1024
-"""How many recent backward passes, steps and sets of batch sizes a rank remembers in order to fit the ranks'
-batch sizes to their speeds. It is more steps than a rank's CPU can run ahead of its GPU, and thereby of
-another rank."""
+"""How many passes, steps and sizes a rank remembers. It is more than its CPU can run ahead of its GPU."""
 _KEEP_EQUAL: Final = "keep equal"
-"""The key in torch's store that makes all ranks use equal batch sizes, regardless of their speeds. It is set
-once their loaders have turned out to give different global batches."""
+"""The key in torch's store that is set once the loaders have given different global batches."""
 
 
 class TrainedBatch(NamedTuple):
@@ -47,8 +43,6 @@ class TrainedBatch(NamedTuple):
 
 
 class _Timing(NamedTuple):
-    """A rank's measured time per batch at one batch size, as it is written to torch's store."""
-
     number: int
     batch_size: int
     seconds: float
@@ -77,20 +71,17 @@ class Balancer:
                 )
         self._passes: deque[Done] = deque(maxlen=_MAX_LEAD)
         self._steps: deque[list[TrainedBatch]] = deque([[]], maxlen=_MAX_LEAD)
-        """The trained batches of each step whose time has not yet been written to torch's store. The last
-        entry is the step that is still being trained."""
+        """The batches of each step whose time is not yet in the store. The last is still being trained."""
         self._reported: deque[_Timing] = deque(maxlen=_REPORTED)
         self._keys: deque[str] = deque()
         """In rank 0, the keys of recent batch sizes in the store, so that old ones can be deleted."""
         self._seen = dict.fromkeys(self._ranks, 0)
-        """For each rank, the sequence number of its latest step time that rank 0 has used to compute batch
-        sizes. Only rank 0 updates it."""
+        """In rank 0, the number of each rank's latest step time that the batch sizes follow from."""
         self._workers: dict[int, Worker] = {}
         self._compared_orders: set[str] = set()
         self._trained_epochs = 0
         self._epoch_at_weight = -1
         self._passes_at_weight = 0
-        """How many backward passes the rank had run when `loader.weight` was last read for training."""
         reporter.listeners.append(self._passes.append)
 
     @property
@@ -112,10 +103,7 @@ class Balancer:
         self._passes_at_weight = self.reporter.backward_passes
 
     def sizes(self, key: str) -> list[int] | None:
-        """Return every rank's size for the batches named `key`, or None if the store has failed.
-
-        The first rank that asks for a key fixes its sizes for all.
-        """
+        """Return all ranks' sizes for the batches `key`, fixed by the first to ask; None without a store."""
         equal = [self._limits.batch_size] * len(self._ranks)
         if not dist.is_initialized():
             return equal

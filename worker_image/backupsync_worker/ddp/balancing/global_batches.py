@@ -35,8 +35,7 @@ class Order(NamedTuple):
 
     indices: Iterable[int]
     name: str
-    """A string that identifies the order of examples. It is equal in ranks that have computed the same order
-    from datasets of the same length."""
+    """It is equal in ranks that have computed the same order from datasets of the same length."""
 
 
 def checked_batch_sampler(loader: Any) -> BatchSampler:

@@ -43,11 +43,9 @@ from backupsync_worker.ddp.stopping.stop_agreement import StopAgreement
 
 POLL_SECONDS: Final = 0.1
 _NO_TIMEOUT: Final = timedelta(days=20)
-"""A rendezvous timeout so long that it never applies, since the operator and `backupsync run` have their own
-deadlines. It still fits into the 32 bits of milliseconds that torch's store accepts."""
+"""The backends have their own deadlines. This still fits into the store's 32 bits of milliseconds."""
 _STORE_TIMEOUT: Final = timedelta(seconds=300)
-"""How long worker 0 at most keeps torch's rendezvous store open for the other workers after its own script
-has ended, as under torchrun."""
+"""How long worker 0 keeps the store open for the others after its script has ended, as under torchrun."""
 _STOPPED_CODES: Final = (-signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGTERM, 128 + signal.SIGINT)
 """The exit codes of a script that its stop signal has ended, or that exits as if it had."""
 
@@ -135,10 +133,7 @@ class Agent(LocalElasticAgent):
         return result
 
     def _exit_barrier(self) -> None:
-        """Let only worker 0, which hosts the store, wait for the others, so that they free their GPUs.
-
-        If files must be copied to worker 0's volume, that copy is the barrier.
-        """
+        """Only worker 0, which hosts the store, waits, so that the others free their GPUs."""
         store: Any = self.get_worker_group().store
         if self._copy is not None:
             if self._exit_code == Exit.SUCCESS:
@@ -195,11 +190,7 @@ class Agent(LocalElasticAgent):
             )
 
     def _signal(self, rank: int, pid: int, number: signal.Signals, request: int) -> bool:
-        """Send a rank the signal `number`; return False if it has exited or was already signalled.
-
-        Its data loaders are spared, unless the rank has answered `request` by saying that it does not train.
-        The training may then be in a child process, so the whole group gets the signal.
-        """
+        """Signal a rank but not its loaders, and return False if it has exited or was already signalled."""
         if _exit_code_of(pid) is not None or not self._files.stop.claim_signal(rank):
             return False
         proposal = self._files.stop.proposal(rank, request)
@@ -241,7 +232,6 @@ class Agent(LocalElasticAgent):
         return [failure for failure in failures if failure]
 
     def _report_stop(self, codes: Mapping[int, int | None]) -> None:
-        """Report if the worker only stopped because others did, or if its script failed instead of saving."""
         lines = [] if self._was_told_to_stop else [STOPPED_WITH_OTHERS]
         failures = [
             failure

@@ -31,11 +31,9 @@ from backupsync_worker.runtime.stacks import Frame
 _SIGNAL: Final = getattr(signal, "SIGRTMAX", 0) - 2
 _DUMP_SECONDS: Final = 0.3
 _TOUCH_SECONDS: Final = 1.0
-"""How often a rank's background thread touches a marker file, which shows the torchrun agent that no native
-call is holding the GIL."""
+"""How often a rank touches a file, which shows the agent that no native call is holding the GIL."""
 _BLOCKED_SECONDS: Final = 3 * _TOUCH_SECONDS
-"""A rank counts as blocked in native code if its background thread has not touched its marker file for this
-long. Python code hands over the GIL within milliseconds, so none has run in that time."""
+"""Python code hands over the GIL within milliseconds, so none has run if the file is this old."""
 
 
 def worker_credentials(launch: WorkerLaunch, spec: JobSpec, proof: type[RankProof]) -> Credentials:

@@ -71,7 +71,6 @@ def _run_worker(launch: WorkerLaunch, output: SavedOutput) -> int:
 
 
 def _run_attempt(spec: JobSpec, launch: WorkerLaunch, files: RankFiles) -> int:
-    """Start this worker's ranks once, wait until they have ended, and return the worker's exit code."""
     if problem := _gpu_problem(spec, launch):
         return _fail(Exit.NO_GPU, problem)
     files.launch.write_bytes(msgspec.json.encode(launch))
@@ -81,7 +80,6 @@ def _run_attempt(spec: JobSpec, launch: WorkerLaunch, files: RankFiles) -> int:
 
 
 def _gpu_problem(spec: JobSpec, launch: WorkerLaunch) -> str:
-    """Return an error if torch cannot use the worker's GPUs; else ""."""
     problem = find_gpu_problem(range(spec.worker.process_count), launch.gpus) if launch.gpus else None
     return f"{UNUSABLE_GPU}: {problem.cause}; {problem.remedy}" if problem else ""
 

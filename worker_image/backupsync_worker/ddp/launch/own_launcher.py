@@ -41,19 +41,15 @@ if TYPE_CHECKING:
 
 _BROADCAST_BYTES: Final = 512
 _ADDRESS_SECONDS: Final = 15.0
-"""How long a rank waits in its first iteration for rank 0 to start the monitoring-only aggregator. It then
-trains on, and connects when it can."""
+"""How long the first iteration waits for the aggregator that only observes. The rank then connects later."""
 _SEARCH_SECONDS: Final = 0.1
 """How often a rank asks torch's store for the address of the aggregator that only observes."""
 _LATE_SEARCH_SECONDS: Final = 10.0
-"""How often a rank asks torch's store for the aggregator's address once its initial wait is over. This is
-rare, since all ranks may go on asking for as long as the job runs."""
+"""The same after that wait. It is rare, since all ranks may go on asking for as long as the job runs."""
 _STANDSTILL_SECONDS: Final = 10.0
-"""If the ranks make no progress for this long before their first iteration, rank 0 starts a monitoring-only
-aggregator, so that the hang can be reported."""
+"""After so long without progress or a first iteration, rank 0 starts an aggregator to report the hang."""
 _MARKER: Final = "BACKUPSYNC_DDP_MARKER"
-"""The environment variable with the path of a file that child processes create, to tell their parent that
-they have used DDP mode."""
+"""The variable that names a file, which child processes create once they have used DDP mode."""
 
 
 class Options(NamedTuple):
@@ -133,11 +129,7 @@ def _validate(options: Options) -> None:
 
 
 def _processes_per_worker(world: int, options: Options) -> int:
-    """Return how many ranks form one worker, given the world size.
-
-    Raises BackupSyncError if that number does not divide `world`, or if there are not more workers than
-    backup workers. The latter is allowed with a single rank, and if torchrun may have restarted with fewer.
-    """
+    """Return how many of the `world` ranks form one worker. Raises BackupSyncError for wrong options."""
     backups = options.backup_workers
     default = _default_processes_per_worker(world, backups)
     processes = options.processes_per_worker or default
@@ -153,11 +145,7 @@ def _processes_per_worker(world: int, options: Options) -> int:
 
 
 def _default_processes_per_worker(world: int, backups: int) -> int:
-    """Return how many of the `world` ranks form one worker by default: those of one node, or else 1.
-
-    A node is a worker if there are several with equally many ranks. Outside torchrun, there must also be more
-    nodes than backup workers (`backups`).
-    """
+    """A node is a worker if there are several with equally many ranks. Otherwise each rank is one."""
     local_world = int(os.environ.get("LOCAL_WORLD_SIZE") or _ranks_per_slurm_node(world))
     nodes = int(os.environ.get("GROUP_WORLD_SIZE") or world // local_world)
     if nodes <= 1 or local_world * nodes != world:
@@ -175,7 +163,6 @@ def _ranks_per_slurm_node(world: int) -> int:
 
 
 def _is_first_on_one_of_several_nodes() -> bool:
-    """Whether torchrun or Slurm has started ranks on several nodes, and this is the first one of its node."""
     nodes = os.environ.get("GROUP_WORLD_SIZE") or os.environ.get("SLURM_NNODES", "1")
     local_rank = os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID")
     return nodes != "1" and local_rank == "0"
@@ -215,17 +202,14 @@ class _OwnRank(Rank):
         """Whether the ranks have begun to start the full aggregator, in place of a monitoring one."""
         self._was_used = False
         self._pid: int | None = os.getpid()
-        """The ID of the process that must run this object's `exit` method: the one that created it, or a
-        forked child that trains. None once `exit` has run."""
+        """The process that must run `exit`: this one, or a forked child that trains. None once it has run."""
         self._parent_pid = None if _MARKER in os.environ else self._pid
-        """The ID of this process if it was the first to turn on DDP mode, and so must warn at exit if neither
-        it nor a child has trained a DDP model. None if an ancestor does that."""
+        """Set in the first process to turn on DDP mode, which warns at exit if nothing was trained in it."""
         marker = Path(os.environ.get("TMPDIR", "/tmp"), f"backupsync-{secrets.token_hex(16)}")  # noqa: S108
         self._marker = Path(os.environ.setdefault(_MARKER, str(marker)))
         self._lock = threading.Lock()
         self._has_iterated = False
         self._search: threading.Thread | None = None
-        """The thread that starts or finds the monitoring-only aggregator; None until one is needed."""
         self._search_lock = threading.Lock()
         self._search_over = threading.Event()
         self._is_announced = False

@@ -28,8 +28,7 @@ _MARKERS: Final = re.compile(r"^ +[~^]+\n", re.MULTILINE)
 _OTHER_PACKAGE: Final = re.compile(r"-packages/(?!torch/|backupsync)")
 _SUMMARY_LENGTH: Final = 200
 _SHORT_TRACEBACK: Final = 600
-"""A traceback of up to this many characters fits into a Kubernetes event with all its frames. A longer one
-loses its library frames."""
+"""So many characters fit into a Kubernetes event. A longer traceback loses its library frames."""
 
 
 class RankFiles:

@@ -20,12 +20,10 @@ from backupsync_worker.runtime.device_access import DeviceProblem, find_access_p
 _DEVICE_DIRECTORY: Final = Path("/dev/infiniband")
 _LIBRARY: Final = "libibverbs.so.1"
 _NEEDED_LOCKED_BYTES: Final = 2**30
-"""The limit on locked memory that counts as enough. NCCL locks several MiB for each channel and peer, and its
-manual asks for no limit at all. This is well above the usual defaults, from 64 KiB to 64 MiB, and below a
-limit that was raised for RDMA."""
+"""NCCL locks several MiB for each channel and peer, and its manual asks for no limit at all. This is well
+above the usual defaults, from 64 KiB to 64 MiB, and below a limit that was raised for RDMA."""
 _TOO_FEW_LOCKED_BYTES: Final = 16 * 2**20
-"""The limit on locked memory that is certainly too low. Below it, as with systemd's default of 8 MiB, NCCL
-fails when it registers its first buffers."""
+"""Below this limit, as with systemd's default of 8 MiB, NCCL fails when it registers its first buffers."""
 _MAP_LOCKED: Final = 0x2000
 """The value of Linux's `mmap` flag MAP_LOCKED on amd64 and arm64, which Python's mmap module lacks."""
 _NO_LIBRARY: Final = "no library"
@@ -40,11 +38,9 @@ else:
     library.ibv_get_device_list(ctypes.byref(count))
     print(count.value)
 """
-"""The Python program that counts the RDMA devices with libibverbs. It runs in another process, as that
-library reads its environment variables only once, and the user's script may still set some."""
+"""It runs in another process, as libibverbs reads its variables once, and the script may still set some."""
 _COUNT_SECONDS: Final = 10.0
-"""The timeout for counting the RDMA devices. A driver that does not answer must not keep the script from
-starting."""
+"""A driver that does not answer must not keep the script from starting."""
 
 
 def rdma_warning(where: str) -> Remark | None:

@@ -16,20 +16,14 @@ _FIRST_WORKER_BYTES: Final = 8 << 20
 _OTHER_WORKER_BYTES: Final = 256 << 10
 _READ_BYTES: Final = 64 << 10
 _DRAIN_SECONDS: Final = 2.0
-"""How long an exiting worker waits for its remaining output to be copied. There is a limit because a process
-that the script has left behind may keep a pipe open."""
+"""The wait for the last output is limited, as a process that the script has left may keep a pipe open."""
 
 
 class SavedOutput:
-    """Saves the end of a worker's stdout and stderr, in separate files for each restart of its ranks.
-
-    It rotates between two files, so it keeps between one and two times the size limit of a file. That limit
-    is 8 MiB for worker 0, and 256 KiB for the others.
-    """
+    """Saves the end of a worker's output, in two rotating files for each `attempt`."""
 
     def __init__(self, launch: WorkerLaunch) -> None:
         self.attempt = launch.attempt
-        """Selects the file that output is written to."""
         self._launch = launch
         self._limit = _OTHER_WORKER_BYTES if launch.rank else _FIRST_WORKER_BYTES
         self._file: BinaryIO | None = None

@@ -41,8 +41,7 @@ _POLL_SECONDS: Final = 0.05
 _REPORT_SECONDS: Final = 1.0
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 _FINAL_CODES: Final = (Exit.SUCCESS, Exit.NO_GPU, Exit.BAD_INPUT, Exit.CONFIGURATION)
-"""The exit codes of a worker after which its pod ends, because restarting the ranks in it would be of no
-use."""
+"""After these the pod ends, because restarting the ranks in it would be of no use."""
 
 _log = logging.getLogger(__name__)
 
@@ -59,8 +58,6 @@ def launch_of_attempt(launch: WorkerLaunch, start: wire.StartRanks) -> WorkerLau
 
 
 class _Link:
-    """The connection of a pod's supervisor to the aggregator, which holds the latest command received."""
-
     def __init__(self, launch: WorkerLaunch, spec: JobSpec) -> None:
         self.command: wire.Command | None = None
         self.silence = SilenceTimer()

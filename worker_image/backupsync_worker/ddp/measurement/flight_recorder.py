@@ -12,8 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-_MAX_GROUPS: Final = 64
-"""The most process groups whose counts of collectives a rank reports in a heartbeat to the aggregator."""
+_MAX_GROUPS: Final = 64  # the most that a heartbeat reports
 _GLOO: Final = "gloo"
 _EQUAL_SIZES: Final = ("all_reduce", "broadcast")
 """The collectives in which all ranks must pass the same number of elements."""
@@ -37,11 +36,9 @@ class Collective(NamedTuple):
 class Recording(NamedTuple):
     """The unfinished collectives, sends and receives in torch's flight recorders."""
 
-    entries: list[Entry]
-    """The unfinished operations, with the oldest of each backend first."""
+    entries: list[Entry]  # the oldest of each backend first
     complete: bool = True
-    """Whether the flight recorder has entries for every backend that has started a collective. If not, an
-    unfinished collective may be missing."""
+    """Whether every backend that has started a collective has entries. If not, one may be missing."""
     disabled: bool = False
     """Whether torch's flight recorder is certainly off for a backend in use. One missing collective does not
     prove that, as NCCL records its first only once it has connected."""

@@ -27,8 +27,7 @@ from backupsync_worker.runtime.stacks import Frame, HandledException, Stack, pri
 
 _MAX_FRAMES: Final = 24
 _INNERMOST: Final = 12
-"""How many innermost frames are always included in the stack that a hung rank reports. Of the outer frames,
-only those of the user's own code are."""
+"""So many frames are always in a hung rank's stack. Of the outer frames, only the user's own are."""
 _OURS: Final = (
     "/backupsync_worker/ddp/",
     "/backupsync/ddp/",
@@ -37,18 +36,14 @@ _OURS: Final = (
     "/torch/_compile.py",
     "/_dynamo/eval_frame.py",
 )
-"""Parts of the paths of BackupSync's hooks and their wrappers. Frames in these files are left out of reported
-stacks."""
-_MAX_STACK_LENGTH: Final = 4096
-"""The most characters that the wire protocol allows for the stack in a heartbeat."""
+"""Parts of the paths of our hooks and their wrappers, which are left out of reported stacks."""
+_MAX_STACK_LENGTH: Final = 4096  # the wire protocol's limit
 _NOT_COLLECTIVES: Final = ("destroy", "get_", "is_", "_", "<")
 """The prefixes of the functions in torch.distributed that are not reported as a collective."""
 _CONTROL_FLOW: Final = (StopIteration, GeneratorExit)
-"""The exceptions that are normal control flow, and so are not mentioned when a rank hangs while it handles
-one."""
+"""These are not mentioned when a rank hangs while it handles one."""
 _LONGEST_GAP: Final = 2.0
-"""The most seconds that one gap between heartbeats adds to the time for which a rank has been stuck. A longer
-gap means that the process was paused, which is not a hang."""
+"""A longer gap between heartbeats means that the process was paused, which is not a hang."""
 _NO_RECORDER: Final = Remark(
     reasons.OBSERVATION_LIMITED,
     "torch's flight recorder has no records of a backend in use, so the report of a hang may lack the "
@@ -86,10 +81,7 @@ class Stillness:
 
 
 class RankMonitor:
-    """Watches a rank's training thread, and builds the heartbeats that show its progress or where it hangs.
-
-    `gpu_phase` returns the oldest phase of the step that its GPU has not finished.
-    """
+    """Builds a rank's heartbeats. `gpu_phase` returns the oldest phase that its GPU has not finished."""
 
     def __init__(
         self,
@@ -99,8 +91,7 @@ class RankMonitor:
         gpu_phase: Callable[[], str] = lambda: "",
     ) -> None:
         self.progressed = time.monotonic()
-        """When the rank last started or finished a collective or finished a backward pass, by
-        `time.monotonic()`."""
+        """The `time.monotonic()` of the rank's latest progress."""
         self._node = node[:253]
         self._host = host
         self._warn = warn
@@ -187,10 +178,7 @@ class RankMonitor:
         return time.monotonic() - self.progressed >= IDLE_SECONDS
 
     def _poll_host_progress(self) -> bool:
-        """Whether the rank has started a collective or finished an operation since the last call.
-
-        torch's sequence numbers also count the collectives of DDP and of compiled code, which no hook sees.
-        """
+        # torch's sequence numbers also count the collectives of DDP and of compiled code, which no hook sees.
         started = started_collectives()
         operations = self._host.progress.operations
         has_started = any(count > self._started.get(group, -1) for group, count in started.items())

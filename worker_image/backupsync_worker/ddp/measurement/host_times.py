@@ -24,19 +24,16 @@ class Progress:
 
     def __init__(self) -> None:
         self.operations = 0
-        """How many collectives, sends, receives, waits for them and backward passes have returned in this
-        rank. While the count rises, the rank does not hang."""
+        """The collectives, messages, waits and backward passes that have returned. A hang stops the count."""
         self.has_joined = False
-        """Whether the rank has waited in DDP's `join()`, so that it may rightly have fewer batches and
-        backward passes than the other ranks."""
+        """Whether the rank has waited in DDP's `join()`, and so may rightly have lower counts."""
         self._batches = 0
         self._backward_passes = 0
         self._training_data: int | None = None
         """The `id()` of the dataset that was read last before a backward pass."""
         self._read_last: int | None = None
         self._other_batches: Counter[int] = Counter()
-        """The batches read since the last backward pass from datasets other than the training one, by the
-        dataset's `id()`. They may be for an evaluation."""
+        """The batches of other datasets since the last backward pass, which may be for an evaluation."""
 
     def counts(self) -> Counts:
         """Return the counts that should be equal in all ranks, so that a difference can explain a hang."""
@@ -64,11 +61,7 @@ class Progress:
 
 
 class HostTimes:
-    """Measures what only the CPU sees of a training step, such as data loading and garbage collection.
-
-    It also holds the phase that the training thread is in, such as forward or backward. The times are reset
-    whenever a forward and backward pass is reported.
-    """
+    """Measures what only the CPU sees of a pass, and holds the phase that the training thread is in."""
 
     def __init__(self) -> None:
         self.thread: int | None = None
@@ -77,8 +70,7 @@ class HostTimes:
         self._in_passes = 0.0
         """The training thread's seconds in forward and backward since the last pass was reported."""
         self._lines: Counter[tuple[str, str]] = Counter()
-        """How many stack samples have found the training thread at each (phase, line of the script), since
-        the last forward and backward pass was reported."""
+        """How often the stack was found at each phase and line of the script, in the current pass."""
         self._compiled_graphs = 0
         self.in_loader = False
         self.after_model = False
@@ -92,8 +84,7 @@ class HostTimes:
         """For each dataset read in this pass, by `id()`, whether `balance()` would accept its loader."""
         self._can_balance = False
         self.waited = 0.0
-        """The total seconds that the rank has waited in collectives. They are subtracted from loading times,
-        as a data loader may call collectives too."""
+        """The total seconds in collectives. They are no loading time, even if a loader calls them."""
         self.loading = LoadingTimes()
         self.loader_seconds = 0.0
         """How long the latest call of a loader took, without collectives and garbage collection."""

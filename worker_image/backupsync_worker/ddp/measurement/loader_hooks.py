@@ -21,11 +21,7 @@ from backupsync_worker.ddp.training_data import TrainingData
 
 
 class LoaderHooks:
-    """The wrappers of DataLoader methods that time a script's data loaders.
-
-    Each takes the method that it wraps as its first argument. Loaders inside a loader or in other threads are
-    not timed.
-    """
+    """Wraps the methods of DataLoader. Loaders inside a loader or in other threads are not timed."""
 
     def __init__(
         self,

@@ -13,13 +13,10 @@ RECENT: Final = 4
 class Loading(NamedTuple):
     """How long a rank has waited for training data for one forward and backward pass."""
 
-    seconds: float | None = None
-    """The time that the rank waited for the training data of one forward and backward pass; None if no loader
-    has delivered training data lately."""
+    seconds: float | None = None  # None if no loader has delivered training data lately
     loader_start: float = 0.0
     worker_start: float = 0.0
-    datasets: tuple[int, ...] = ()
-    """The `id()` of each dataset that supplied the training data of one forward and backward pass."""
+    datasets: tuple[int, ...] = ()  # by `id()`
 
 
 @dataclass
@@ -44,24 +41,17 @@ class LoadingTimes:
         self._trained_in = -RECENT - 1
         """The last iteration that read training data."""
         self._starting: dict[int, int] = {}
-        """The datasets, by `id()`, whose loader has started but not yet delivered a batch. Each has the
-        number of new loader processes whose start may delay that batch."""
+        """For each loader without a batch so far, the new processes whose start may delay that batch."""
         self._running_seconds = 0.0
-        """The total time of all forward and backward passes after the first few iterations, including the
-        time between them but not the start of data loaders. It gives the usual time per batch."""
+        """The time after the warm-up without the starts of loaders, which gives the usual time per batch."""
         self._running_batches = 0
-        """The training batches read after the first few iterations, for the usual time per batch."""
 
     def was_read_before(self, dataset: int) -> bool:
         """Whether the dataset with this `id()` was read in one of the last few iterations."""
         return dataset in self._read_in
 
     def add_start(self, dataset: int, seconds: float, worker_seconds: float, new_workers: int) -> None:
-        """Record a call of `iter(loader)` that took `seconds`, `worker_seconds` of them to start processes.
-
-        `new_workers` is the number of new loader processes, on whose start a slow first batch is blamed. It
-        is 0 if that batch may be slow for another reason, as with an iterable dataset.
-        """
+        """Record a call of `iter(loader)`. A slow first batch is blamed on the start of `new_workers`."""
         reading = self._reading(dataset)
         reading.seconds += seconds
         reading.loader_start += seconds

@@ -22,8 +22,7 @@ all-reduce. `waiting` holds the other waits, such as those for collectives or fo
 backward pass.
 """
 _INJECTED_SHARES: Final = {"forward": 1 / 3, "backward": 2 / 3}
-"""When `--inject` simulates a fixed step time, the fractions of it that the forward and the backward pass
-take."""
+"""The parts of a fixed step time from `--inject` that each phase takes."""
 _CLOSE_SECONDS: Final = 10.0
 """How long an exiting rank waits for its GPU, which may be stuck in a collective."""
 
@@ -35,8 +34,7 @@ class _End(NamedTuple):
     phases: list[Phase]
     then: Callable[[], None] | None = None
     start: Any = None
-    """The CUDA event from which the time is measured, for a phase nested in another one. None means the end
-    of the previous phase."""
+    """The event at which a nested phase began. None means the end of the previous phase."""
 
 
 class PhaseTimer:
@@ -49,17 +47,13 @@ class PhaseTimer:
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self.seconds: defaultdict[Phase, float] = defaultdict(float)
-        """The time of each phase, such as forward or waiting, in the current forward and backward pass. It is
-        cleared when the pass is reported to the aggregator. On a GPU, it is up to date only in a callback of
-        `end`, and after `synchronize`."""
+        """The current pass's times. On a GPU they are current only in a callback, and after `synchronize`."""
         self.after_model = False
-        """Whether the model's `forward` has returned. Further time in the phase `forward`, such as for the
-        loss, is then also added to the phase `after_model`."""
+        """Whether the model has returned, so that time in `forward` is also added to `after_model`."""
         self.unfinished: Phase | Literal[""] = ""
         """The oldest phase that the host has ended but the GPU has not, if any."""
         self._began: Any = None
-        """The start of the phase that is being timed: a clock time on a CPU, and on a GPU the last CUDA event
-        that the device has reached. None before the first phase."""
+        """The start of the current phase: a time on a CPU, and the last event reached on a GPU."""
         self._events: queue.Queue[_End | None] = queue.Queue()
         self._thread = threading.Thread(target=self._follow_device, name="backupsync-timer", daemon=True)
         if device.type == "cuda":

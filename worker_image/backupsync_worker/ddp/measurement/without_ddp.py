@@ -35,11 +35,9 @@ OBSERVATION_ERRORS: Final = (
     TypeError,
     ValueError,
 )
-"""The exception types that are caught if BackupSync's own timing code raises them. They end the timing, and
-must not reach the user's script."""
+"""If our own timing code raises one of these, it ends the timing, and must not reach the script."""
 _MAX_PASSES: Final = 256
-"""After this many backward passes without any `optimizer.step()` being seen, the optimizer is assumed to
-bypass torch's hooks. Iterations then end before the next forward pass instead."""
+"""After this many backward passes without a step, the optimizer is taken to bypass torch's hooks."""
 _UNSEEN_WAITS: Final = Remark(
     reasons.OBSERVATION_LIMITED,
     "the ranks wait for each other where that cannot be timed, as in compiled collectives, so "
@@ -47,9 +45,8 @@ _UNSEEN_WAITS: Final = Remark(
     "training and the detection of hangs are not affected; compare the ranks with torch.profiler",
 )
 _STEPS_BEFORE_TIMING: Final = 2
-"""How many steps an optimizer must take before its iterations are timed. One is not enough: torch's
-distributed checkpoints take a step to create the optimizer's state. Once timing starts, these first steps are
-reported as iterations too, but without their times."""
+"""One step is not enough, since torch's distributed checkpoints take one to create the optimizer's state.
+These first steps are later reported as iterations too, but without their times."""
 
 
 class _Hook(partial[None]):
@@ -81,17 +78,14 @@ class StepObserver:
         self._has_optimizer = False
         """Whether the script has an optimizer whose steps can be seen, and so end the iterations."""
         self._stepped = False
-        """Whether any `optimizer.step()` of the script has been seen."""
         self._compiled = False
-        """Whether the script has used torch.compile."""
         self._stepped_in_compiled_code = False
         self._loss: Tensor | None = None
         self._collectives: int | None = None
         """How many collectives the rank had started before the iteration's first backward pass."""
         self._passes = 0
         self._fetches = 0
-        """How many batches were fetched after a forward pass, with no backward pass since. More than one
-        shows that the script is evaluating."""
+        """The batches fetched since a forward pass without a backward pass. Several show an evaluation."""
         self.messages = 0
         """The script's point-to-point sends and receives, which NCCL does not count as collectives."""
         self._messages_before = 0
@@ -273,8 +267,7 @@ class StepObserver:
 class _Communication(NamedTuple):
     """How many collectives, and how many point-to-point sends and receives, a rank has started so far."""
 
-    collectives: int | None
-    """The number of collectives that the rank has started; None if it is unknown."""
+    collectives: int | None  # None if it is unknown
     messages: int
 
 
@@ -307,8 +300,7 @@ class UnseenBackwardObserver:
         self._at_last_step: WeakKeyDictionary[Optimizer, _Communication] = WeakKeyDictionary()
         self._is_timing = False
         self._counted_optimizers: WeakSet[Optimizer] = WeakSet()
-        """The optimizer whose steps count as the ends of iterations, in a weak set so that it can be freed.
-        While the set is empty, any of the script's optimizers may become that one."""
+        """The optimizer whose steps end iterations, once one is chosen. The set lets it be freed."""
 
     def install(self) -> None:
         """Hook the `step()` of all optimizers, to time a script that bypasses `torch.autograd.backward`."""
@@ -341,11 +333,7 @@ class UnseenBackwardObserver:
             self._reporter.connection.warn(observation_failed("iterations", error))
 
     def _record_step(self, optimizer: Optimizer) -> bool:
-        """Note a call of `optimizer.step()`, and return whether it ends an iteration.
-
-        Only one optimizer's steps do, and only if the rank has communicated since its previous step or is the
-        only rank.
-        """
+        """Note a step, and return whether it ends an iteration, which needs communication since the last."""
         is_captured = _uses_gpu() and torch.cuda.is_current_stream_capturing()
         if is_captured or is_inside_backward() or not dist.is_initialized():
             return False
@@ -381,7 +369,6 @@ def _uses_gpu() -> bool:
 
 
 def _is_only_rank() -> bool:
-    """Whether the process group has no other rank, so that training needs no communication."""
     return dist.is_initialized() and dist.get_world_size() == 1
 
 

@@ -18,11 +18,9 @@ from backupsync_worker.ddp.stopping.stop_files import Proposal, Request, StopFil
 _POLL_SECONDS: Final = 0.1
 _FAST_POLL_SECONDS: Final = 0.01
 _HANDLER_SECONDS: Final = 0.1
-"""How long a rank pauses after sending itself the stop signal, so that the main thread can run the script's
-handler even if training is on another thread."""
+"""The pause after the signal lets the main thread run the handler, even if another thread trains."""
 HOLD_SECONDS: Final = 5.0
-"""The longest that a rank pauses after it has sent its script the stop signal, to wait for threads that the
-script's signal handler has started. The Hugging Face Trainer's handler starts a timer of 3 s."""
+"""The longest wait for threads that the handler starts. The Hugging Face Trainer's has a timer of 3 s."""
 
 
 class Activity(NamedTuple):

@@ -20,19 +20,15 @@ from backupsync.protocol.wire.ddp_messages import StopAfterStep
 from backupsync_worker.ddp.stopping.stop_files import Proposal, Request, StopFiles
 
 OPTIONAL_SIGNAL = signal.SIGTERM
-"""The signal that the script gets when the job stops its ranks to replace a straggler. Such a stop is
-optional: it is called off if no step ends in time."""
+"""The signal of a stop that replaces a straggler."""
 _POLL_SECONDS: Final = 0.1
 _FAST_POLL_SECONDS: Final = 0.02
-"""The interval between polls of torch's store during a stop, when the ranks may be waiting to hear after
-which step they stop."""
+"""The interval during a stop, when the ranks may be waiting to hear after which step they stop."""
 _LEAVE_SECONDS: Final = 2.0
-"""How long an exiting torchrun agent waits to tell the others through torch's store that it leaves. The
-store's machine may be down."""
+"""How long an exiting agent tries to tell the others that it leaves. The store's machine may be down."""
 _NOTICE_FAILURE_SECONDS: Final = 3 * _POLL_SECONDS
-"""How long worker 0 keeps torch's store open after its script has failed, so that the other workers' torchrun
-agents see the failure in one of their next polls. torch logs a stack trace in each agent that still polls a
-closed store."""
+"""How long worker 0 keeps the store open after its script has failed, so that the other agents see that.
+torch logs a stack trace in each agent that still polls a closed store."""
 _CALLED_OFF: Final = "called off"
 FAILED_KEY: Final = "backupsync/stop/failed"
 """Set in torch's store once the script of any worker has failed or was stopped."""
@@ -65,8 +61,7 @@ class StopAgreement:
         self.number = 0
         """The number of the current or next request. It rises when a request is called off."""
         self._optional_stop: StopAfterStep | None = None
-        """In worker 0, the aggregator's command to stop after a step so that a straggler can be replaced;
-        None unless that is why the ranks are being asked to stop. Such a stop can still be called off."""
+        """In worker 0, the aggregator's command for an optional stop, if that is what the ranks are asked."""
         self._call_off_at = 0.0
         self._is_confirmed = False
         self._store = store

@@ -35,11 +35,9 @@ class Proposal(msgspec.Struct, frozen=True):
     """A rank's answer to a request to stop: the earliest iteration after which it can do so."""
 
     iteration: int = 0
-    """The number of iterations that the rank will have completed at the end of its next step, which is the
-    earliest that it can stop."""
+    """The iterations that the rank will have completed at the end of its next step."""
     should_wait: bool = False
-    """Whether the signal that stops the script should be delayed until a training step ends. It is set if the
-    script is training, if it has a handler for the signal, or if the stop may still be cancelled."""
+    """Whether the signal should await a step's end: the script trains or handles it, or it is optional."""
     trains: bool = True
     """Whether the process has loaded data or trained, which it has not if it only starts other processes."""
 

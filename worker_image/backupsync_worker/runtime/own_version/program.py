@@ -79,7 +79,6 @@ class OwnVersion(ProgramFiles):
         self._has_trained = self._copies.has(_TRAINED, "")
         self._pid = os.getpid()
         self._opened: deque[tuple[Path, str, bytes]] = deque()
-        """The path, name and digest of each file that the script has opened itself."""
         self._read_sources: dict[Path, list[bytes] | None] = {}
         """The lines of each source file that the script has only read so far, as for its log."""
         self._checked_at = 0.0
