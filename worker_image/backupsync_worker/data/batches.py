@@ -8,12 +8,12 @@ For an `IterableDataset` the ticket is the mini-batch's number in the stream. A 
 total)` method is divided into data shards, and the job says which mini-batch of which one a ticket reads.
 """
 
-import functools
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, starmap
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -35,7 +35,6 @@ from backupsync_worker.data.prefetching import BatchKey, Prefetcher, number_of
 from backupsync_worker.data.readers import (
     BLOCK,
     UNREADABLE_INDEX,
-    BlocksQuestion,
     MapReader,
     MicroBatchTask,
     ReadTwice,
@@ -211,7 +210,7 @@ class Batches:
     def _open_stream(
         self, link: JobLink, own: DataShard, reading: Reading, passes: int, *, is_other_dataset: bool
     ) -> None:
-        create_reader = functools.partial(
+        create_reader = partial(
             StreamReader,
             seed=self._collator.seed,
             batch_size=self._batch_size,
@@ -229,7 +228,7 @@ class Batches:
         self._seeds = hash_changing_seeds(stream)  # before a read advances its generators
 
     def _start_prefetcher(self, pin_for: torch.device | None) -> Prefetcher:
-        start = functools.partial(Prefetcher, self._read, self._collator, self._tasks, self._loader, pin_for)
+        start = partial(Prefetcher, self._read, self._collator, self._tasks, self._loader, pin_for)
         try:
             return start()
         except ProgramError:
@@ -464,7 +463,7 @@ class Batches:
             self._step_size,
             parts=[part for part, _, _ in collator.own_parts(examples)],
             full_part_size=self._step_size // (collator.parts * collator.local_rank.processes),
-            collate=functools.partial(self._collate_part, number),
+            collate=partial(self._collate_part, number),
             is_whole_epoch=self.batches_per_epoch == 1,
         )
 
@@ -533,7 +532,7 @@ class Batches:
             epoch, _ = self._locate(batch_index(number) if number in self._ranges else number)
             self._start_epoch(epoch)
         if self._in_blocks is None:
-            self._in_blocks = self._read_block(self._blocks_question(number))
+            self._in_blocks = self._prefers_blocks(number)
         try:
             if self._prefetcher is not None:
                 return self._prefetcher.get(key, next_keys)
@@ -545,10 +544,12 @@ class Batches:
         # The trial misses a dependence on the other examples that shows only rarely, such as their padding.
         return self._collator(number, [self._read_block(task) for task in self._micro_batch_tasks(number)])
 
-    def _blocks_question(self, ticket: int) -> BlocksQuestion:
+    def _prefers_blocks(self, ticket: int) -> bool:
         size = min(max(BLOCK, self._micro_batch_size), _TRIAL_EXAMPLES)
-        samples = tuple(tuple(self._sample(trial, size)) for trial in range(_TRIALS))
-        return BlocksQuestion(ticket, samples, is_parallel=self._loader.workers > 1)
+        samples = [self._sample(trial, size) for trial in range(_TRIALS)]
+        is_parallel = self._loader.workers > 1
+        task = partial(MapReader.prefers_blocks, ticket=ticket, samples=samples, is_parallel=is_parallel)
+        return bool(self._submit(task).result())
 
     def _sample(self, number: int, count: int) -> list[int]:
         """Return up to `count` random dataset indices. `number` is the seed, so all workers get the same."""

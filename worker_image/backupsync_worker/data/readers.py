@@ -5,7 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
 from torch.utils.data import DataLoader, StackDataset, Subset
 
@@ -54,16 +54,6 @@ class Fetched(NamedTuple):
     share: float
 
 
-class BlocksQuestion(NamedTuple):
-    """Asks whether to call a dataset's own `__getitems__` for blocks instead of whole micro-batches."""
-
-    ticket: int
-    """Seeds the trial. It differs between workers, and so does a generator that the dataset creates in it."""
-    samples: tuple[tuple[int, ...], ...]
-    """Groups of indices, of which the first that can be read decides the answer."""
-    is_parallel: bool  # there are several loader processes
-
-
 class ReadTwice(NamedTuple):
     """A request to read some examples twice with the same random numbers, and to return their hashes."""
 
@@ -88,10 +78,10 @@ class MapReader:
     """Whether stored examples are copied, as `collate` may write to them. A DataLoader's processes forget
     such writes after each epoch, but loader processes last for the whole job."""
 
-    def __call__(self, task: Task | MicroBatchTask | BlocksQuestion | ReadTwice) -> Any:
-        """Return a `Task`'s examples, a `Fetched`, a `TwoReads`, or the bool that answers a question."""
-        if isinstance(task, BlocksQuestion):
-            return read_copy(self.dataset, lambda copy: MapReader(copy, self.seed)._prefers_blocks(task))
+    def __call__(self, task: Task | MicroBatchTask | ReadTwice | Callable[[Self], Any]) -> Any:
+        """Return a `Task`'s examples, a `Fetched`, a `TwoReads`, or the result of a method's call."""
+        if callable(task):
+            return task(self)
         if isinstance(task, ReadTwice):
             return TwoReads(self._fingerprints(task), self._fingerprints(task))
         if isinstance(task, MicroBatchTask):
@@ -135,18 +125,25 @@ class MapReader:
             return tuple(map(fingerprint, examples))
         return (fingerprint(examples),) * len(task.indices)
 
-    def _prefers_blocks(self, question: BlocksQuestion) -> bool:
+    def prefers_blocks(self, ticket: int, samples: Sequence[Sequence[int]], *, is_parallel: bool) -> bool:
         """Whether blocks are safe, as `__getitems__` returns a list of independent examples, and of use.
 
-        Blocks keep several loader processes busy, and give the same random numbers with any number of them.
+        Blocks keep several loader processes busy (`is_parallel`), and give the same random numbers with any
+        number of them. The first of `samples` that can be read decides. `ticket` seeds the trial: it differs
+        between workers, and so does a generator that the dataset creates in it.
         """
-        for indices in question.samples:
-            with suppress(Exception):
-                together = self._try_reading(question.ticket, [indices])
-                if not together.is_list or not (together.draws or question.is_parallel):
-                    return False
-                return self._try_reading(question.ticket, [[index] for index in indices]) == together
-        return False
+
+        def decide(dataset: Any) -> bool:
+            reader = MapReader(dataset, self.seed)
+            for indices in samples:
+                with suppress(Exception):
+                    together = reader._try_reading(ticket, [indices])
+                    if not together.is_list or not (together.draws or is_parallel):
+                        return False
+                    return reader._try_reading(ticket, [[index] for index in indices]) == together
+            return False
+
+        return read_copy(self.dataset, decide)
 
     def _try_reading(self, ticket: int, calls: Sequence[Sequence[int]]) -> "_Trial":
         with fork_rng(), KEPT_GENERATORS.forking_seeded():

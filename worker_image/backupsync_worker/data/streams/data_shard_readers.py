@@ -3,7 +3,7 @@
 import pickle
 import random
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Self
 
 import numpy as np
 import torch
@@ -13,46 +13,13 @@ from backupsync_worker.data.fingerprints import fingerprint
 from backupsync_worker.data.module_settings import variables_read_by
 from backupsync_worker.data.streams.state_encoding import example_bytes
 from backupsync_worker.data.streams.stream_cache import BatchCache
-from backupsync_worker.data.streams.stream_reader import CompareStart, Exchange, StreamReader
+from backupsync_worker.data.streams.stream_reader import Request, StreamReader
 from backupsync_worker.data.streams.stream_restore import copy_of_stream, restore
 from backupsync_worker.data.streams.stream_snapshots import Snapshot, UnusableStateError
 from backupsync_worker.tensors.generator_search import find_generators
 from backupsync_worker.tensors.generator_states import global_generators
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything
-
-
-class DataShardExchange(NamedTuple):
-    """An `Exchange` with the reader of one data shard."""
-
-    data_shard: DataShard
-    exchange: Exchange | CompareStart
-
-
-class KeepOnly(NamedTuple):
-    """Asks a worker's `DataShardReaders` to close all data shards of the stream except `data_shards`."""
-
-    data_shards: tuple[DataShard, ...]
-
-
-class TryRestore(NamedTuple):
-    """Asks whether a new copy of a data shard, restored from `snapshot`, yields the original examples."""
-
-    data_shard: DataShard
-    snapshot: Snapshot
-
-
-class TryTwice(NamedTuple):
-    """Asks whether two new copies of a data shard begin with the same examples."""
-
-    data_shard: DataShard
-
-
-class OpenDataShard(NamedTuple):
-    """A result of a dataset's `shard` method, and by name the unseeded random generators only it uses."""
-
-    stream: Any
-    generators: dict[str, Any]
 
 
 class DataShardOpener:
@@ -85,8 +52,8 @@ class DataShardOpener:
         states = [pickle.dumps(generator) for generator in seeded if generator not in global_generators()]
         return [*map(fingerprint, (self._dataset, *variables)), *states]
 
-    def open(self, data_shard: DataShard) -> OpenDataShard:
-        """Call `shard` on a new copy of the dataset, so that no other data shard shares its position."""
+    def open(self, data_shard: DataShard) -> tuple[Any, dict[str, Any]]:
+        """Call `shard` on a new copy. Return its stream, and the unseeded generators that only that uses."""
         with fork_rng():
             dataset = copy_of_stream(self._dataset, shares_kept_generators=False)
             seed_everything(0)  # in a new loader process, this also takes over NumPy's entropy
@@ -101,7 +68,7 @@ class DataShardOpener:
         }
         with KEPT_GENERATORS.including(generators):
             KEPT_GENERATORS.collect(shard=stream)
-        return OpenDataShard(stream, generators)
+        return stream, generators
 
 
 class DataShardReaders:
@@ -120,14 +87,10 @@ class DataShardReaders:
         self._readers = {own: self._reader_of(own, stream)}
         self._generators: dict[DataShard, dict[str, Any]] = {own: {}}
 
-    def __call__(self, task: DataShardBatch | DataShardExchange | KeepOnly | TryRestore | TryTwice) -> Any:
-        """Pass a task to its data shard's reader, or handle `KeepOnly`, `TryRestore` or `TryTwice`."""
-        if isinstance(task, KeepOnly):
-            return self._keep_only(task.data_shards)
-        if isinstance(task, TryRestore):
-            return self._try_exact_restore(task)
-        if isinstance(task, TryTwice):
-            return self._repeats(task.data_shard)
+    def __call__(self, task: DataShardBatch | tuple[DataShard, Request] | Callable[[Self], Any]) -> Any:
+        """Pass a task to its data shard's reader, or run a call of one of the methods below."""
+        if callable(task):
+            return task(self)
         data_shard, question = task
         reader = self.reader(data_shard)
         with KEPT_GENERATORS.including(self._generators[data_shard]):
@@ -144,12 +107,14 @@ class DataShardReaders:
     def _reader_of(self, data_shard: DataShard, stream: Any) -> StreamReader:
         return self._create_reader(stream, rank=data_shard.index, data_shards=data_shard.total)
 
-    def _keep_only(self, data_shards: tuple[DataShard, ...]) -> None:
+    def keep_only(self, data_shards: tuple[DataShard, ...]) -> None:
+        """Close all other data shards."""
         for data_shard in self._readers.keys() - data_shards:
             del self._readers[data_shard]
             del self._generators[data_shard]
 
-    def _repeats(self, data_shard: DataShard) -> bool:
+    def repeats(self, data_shard: DataShard) -> bool:
+        """Whether two new copies of a data shard begin with the same examples."""
         try:
             first, second = (self._first_mini_batch(data_shard) for _ in range(2))
         except Exception:  # the real read reports it
@@ -165,13 +130,14 @@ class DataShardReaders:
         with fork_rng(), KEPT_GENERATORS.including(generators):
             return example_bytes(reader(0))
 
-    def _try_exact_restore(self, task: TryRestore) -> bool:
+    def restores_exactly(self, data_shard: DataShard, snapshot: Snapshot) -> bool:
+        """Whether a new copy of a data shard, restored from `snapshot`, yields the original examples."""
         assert self.opener is not None
-        stream, generators = self.opener.open(task.data_shard)
-        micro_batch_size = self.reader(task.data_shard).micro_batch_size
+        stream, generators = self.opener.open(data_shard)
+        micro_batch_size = self.reader(data_shard).micro_batch_size
         try:
             with fork_rng(), KEPT_GENERATORS.including(generators):
-                restore(stream, task.snapshot, micro_batch_size, must_be_exact=True)
+                restore(stream, snapshot, micro_batch_size, must_be_exact=True)
         except UnusableStateError:
             return False
         return True

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Final
 
 from msgspec import UNSET, structs
@@ -21,13 +22,7 @@ from backupsync.protocol.wire.messages import (
     StreamState,
 )
 from backupsync_worker.data.fingerprints import fingerprint
-from backupsync_worker.data.streams.data_shard_readers import (
-    DataShardExchange,
-    DataShardReaders,
-    KeepOnly,
-    TryRestore,
-    TryTwice,
-)
+from backupsync_worker.data.streams.data_shard_readers import DataShardReaders
 from backupsync_worker.data.streams.stream_progress import JobLink, StreamMessage, StreamProgress
 from backupsync_worker.data.streams.stream_reader import StartComparison
 
@@ -187,9 +182,8 @@ class DataShardStream:
             return
         if self._reads.held is not None and self._readers.opener is not None:
             self._keep_only(self._reads.held)
-        if not all(
-            self._submit(TryTwice(data_shard)).result() for data_shard in self._without_state(self._reads)
-        ):
+        without_state = self._without_state(self._reads)
+        if not all(self._ask(DataShardReaders.repeats, data_shard=each) for each in without_state):
             self._link.notice(*_NO_SAVED_STATE)
         for ticket, state in self._reads.states.items():
             self._progress_of(self._data_shard_for(self._reads.batches[ticket])).give(state)
@@ -226,7 +220,7 @@ class DataShardStream:
             self._progress = {
                 data_shard: known for data_shard, known in self._progress.items() if data_shard in held
             }
-            self._submit(KeepOnly(held)).result()
+            self._ask(DataShardReaders.keep_only, data_shards=held)
 
     def _try_state(self, batch: DataShardBatch, state: bytes) -> None:
         progress = self._progress_of(batch.shard)
@@ -234,7 +228,9 @@ class DataShardStream:
         is_exact = False
         if snapshot is not None:
             with progress.restoring(snapshot, batch.number):
-                is_exact = self._submit(TryRestore(batch.shard, snapshot)).result()
+                is_exact = self._ask(
+                    DataShardReaders.restores_exactly, data_shard=batch.shard, snapshot=snapshot
+                )
         self._link.send(DataShardRestored(batch.shard, is_exact))
 
     def _continue_own_count(self, assign: Assign, previous: Assign | None) -> None:
@@ -298,11 +294,14 @@ class DataShardStream:
         """Whether the job has begun this pass over its data shards, counted from 0."""
         return self._reads is None or self._reads.passes is None or epoch < self._reads.passes
 
+    def _ask(self, method: Callable[..., Any], **arguments: Any) -> Any:
+        return self._submit(partial(method, **arguments)).result()
+
     def _progress_of(self, data_shard: DataShard) -> StreamProgress:
         if data_shard not in self._progress:
             self._progress[data_shard] = StreamProgress(
                 structs.replace(self._batching, rank=data_shard.index, shards=data_shard.total),
-                lambda exchange: self._submit(DataShardExchange(data_shard, exchange)),
+                lambda request: self._submit((data_shard, request)),
                 self._link._replace(send=lambda message: self._send(data_shard, message)),
                 uses_state=self._uses_state,
             )

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET, DecodeError, UnsetType, msgpack
@@ -22,7 +23,7 @@ from backupsync.protocol.wire.messages import (
 )
 from backupsync_worker.data.streams import stream_reader
 from backupsync_worker.data.streams.stream_cursor import StreamBatching
-from backupsync_worker.data.streams.stream_reader import CompareStart, Exchange, Report, StartComparison
+from backupsync_worker.data.streams.stream_reader import Report, Request, StartComparison, StreamReader
 from backupsync_worker.data.streams.stream_restore import InexactRestoreError
 from backupsync_worker.data.streams.stream_snapshots import Snapshot, UnusableStateError
 
@@ -57,7 +58,7 @@ class StreamProgress:
     def __init__(
         self,
         batching: StreamBatching,
-        submit: Callable[[Exchange | CompareStart], "Future[Any]"],
+        submit: Callable[[Request], "Future[Any]"],
         link: JobLink,
         *,
         uses_state: bool,
@@ -77,7 +78,8 @@ class StreamProgress:
         """Compare the stream's first examples with those before; None if that was a data shard."""
         if (saved.shard is None) != (self._batching.rank is None):
             return None
-        result: StartComparison = self._submit(CompareStart(saved.digests, saved.has_state)).result()
+        compare = partial(StreamReader.compare_start, saved=saved.digests, has_state=saved.has_state)
+        result: StartComparison = self._submit(compare).result()
         return result
 
     def continue_from(self, assign: Assign) -> None:
@@ -89,7 +91,7 @@ class StreamProgress:
         snapshot = self.decode(state)
         if snapshot is not None:
             self._given = snapshot
-            self._take(self._submit(Exchange(snapshot)).result())
+            self._take(self._submit(partial(StreamReader.report, snapshot=snapshot)).result())
 
     def decode(self, state: bytes | UnsetType) -> Snapshot | None:
         """Return None if the state is unset, invalid, unused, or of another seed, batch size or shard."""
@@ -129,7 +131,7 @@ class StreamProgress:
 
     def not_reached(self, number: int) -> None:
         """Report the position, from when the stream is far behind `number` until it has caught up."""
-        report = self._submit(Exchange()).result()
+        report = self._submit(StreamReader.report).result()
         self._take(report)
         if self._is_catching_up or number - report.position > BEHIND_ITERATIONS * self._link.workers:
             self._is_catching_up = True
@@ -141,14 +143,14 @@ class StreamProgress:
         if not self._uses_state and not self._awaits_start:
             return
         if self._report is None:
-            self._report = self._submit(Exchange())
+            self._report = self._submit(StreamReader.report)
         if self._report.done():
             self._take(self._report.result())
             self._report = None
 
     def ended(self) -> Ending:
         """Return why the stream has no further mini-batch, and pass on what its reader has yet to report."""
-        report = self._submit(Exchange()).result()
+        report = self._submit(StreamReader.report).result()
         self._take(report)
         return "no-restart" if report.cannot_restart else "data"
 

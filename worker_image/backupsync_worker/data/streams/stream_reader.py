@@ -10,6 +10,7 @@ import sys
 import time
 from bisect import bisect_right
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
@@ -45,22 +46,10 @@ _AWAITED_BATCHES: Final = 1 + PREFETCH_FACTOR
 """The mini-batch that the worker waits for, and those that it prefetches."""
 
 
-class Exchange(NamedTuple):
-    """Asks a stream's reader for a `Report`, and may give it a `snapshot` to resume from."""
-
-    snapshot: Snapshot | None = None
-
-
-class CompareStart(NamedTuple):
-    """Asks a stream's reader whether it begins with other examples than the hashed ones."""
-
-    digests: bytes
-    has_state: bool
-    """Whether a state will follow. If not, the stream is read from its start anyway."""
-
-
+Request = Callable[["StreamReader"], Any]
+"""A call of one of a reader's methods, which can be pickled for a loader process."""
 StartComparison = Literal["same", "unsure", "other"]
-"""The answer to `CompareStart`: "unsure" if the examples differ, but a second read does not repeat them."""
+"""It is "unsure" if the examples differ, but a second read does not repeat them."""
 
 
 class Report(NamedTuple):
@@ -150,12 +139,10 @@ class StreamReader:
         """After a restore has lost a shuffle buffer, the requested mini-batch. A second restore before it
         would lose another buffer."""
 
-    def __call__(self, task: int | Exchange | CompareStart) -> Any:
+    def __call__(self, task: int | Request) -> Any:
         """Answer a task. A mini-batch is [] past the stream's end, and None if it was not reached in time."""
-        if isinstance(task, Exchange):
-            return self._exchange(task)
-        if isinstance(task, CompareStart):
-            return self._compare_start(task.digests, has_state=task.has_state)
+        if callable(task):
+            return task(self)
         self._start.before_reading()
         examples = self._find(task)
         self._start.after_reading()
@@ -167,7 +154,8 @@ class StreamReader:
         result.samples = tuple(self._sampler.samples)
         return result
 
-    def _compare_start(self, saved: bytes, *, has_state: bool) -> StartComparison:
+    def compare_start(self, saved: bytes, *, has_state: bool) -> StartComparison:
+        """Compare the first examples with `saved` hashes. `has_state` says that a restore will follow."""
         count = len(saved) // DIGEST_BYTES
         unread = None
         with suppress(Exception):  # copying can raise anything
@@ -199,10 +187,11 @@ class StreamReader:
             while self._find(number) is None:
                 pass
 
-    def _exchange(self, exchange: Exchange) -> Report:
-        if exchange.snapshot is not None and exchange.snapshot.epoch < self._passes:
-            self._given = exchange.snapshot
-            if self._has_missed(exchange.snapshot):
+    def report(self, snapshot: Snapshot | None = None) -> Report:
+        """Return what has happened since the last report, and take any `snapshot` to continue from."""
+        if snapshot is not None and snapshot.epoch < self._passes:
+            self._given = snapshot
+            if self._has_missed(snapshot):
                 self._cursor = None
         report = Report(
             self._position,
@@ -222,12 +211,8 @@ class StreamReader:
     def _has_missed(self, snapshot: Snapshot) -> bool:
         """Whether `snapshot` is ahead of this reader, as another worker has read its data shard further."""
         is_data_shard = self.batching.rank is not None
-        return (
-            is_data_shard
-            and self.uses_state
-            and self._cursor is not None
-            and self._cursor.number < snapshot.number
-        )
+        is_behind = self._cursor is not None and self._cursor.number < snapshot.number
+        return is_data_shard and self.uses_state and is_behind
 
     def _find(self, number: int) -> StreamExamples | None:
         if (known := self._awaited.pop(number, None) or self._cache.get((self.batching, number))) is not None:
