@@ -61,8 +61,7 @@ def are_only_indices(fields: Sequence[Field], indices: list[int]) -> bool:
 
 def field_hashes(fields: Sequence[Field]) -> list[bytes | None]:
     """Return a hash of each field of a mini-batch."""
-    samples = [None if field is None else _sample(field) for field in fields]
-    return [None if sample is None else hashlib.sha256(sample).digest() for sample in samples]
+    return [None if field is None else hashlib.sha256(_sample(field)).digest() for field in fields]
 
 
 def _sample(field: Tensor | Sequence[Any]) -> bytes:

@@ -118,11 +118,8 @@ class _MethodCheck:
         ignored = {name: _COLLATE for name in self._collators() if not self._is_used("collate_fn")}
         found: list[Difference] = []
         for name, advice in _REPLACEMENTS.items():
-            if (
-                name in ("collate_fn", *self._called)
-                or not defines(self._program, name)
-                or self._is_used(name)
-            ):
+            is_handled = name in ("collate_fn", *self._called)
+            if is_handled or not defines(self._program, name) or self._is_used(name):
                 continue
             method = f"{self._name}.{name}()"
             if (built := self._call(name)) is None:

@@ -196,9 +196,8 @@ class Counterparts:
                 yield from self.of_rates(what, _factors(function))
         elif isinstance(scheduler, lr_scheduler.ReduceLROnPlateau):
             fact = f"{what} has no effect, and spec.training.schedule cannot follow a metric"
-            yield Difference(
-                fact, f"remove it, and set a fixed schedule there. {kept_by_ddp_mode('scheduler')}"
-            )
+            remedy = f"remove it, and set a fixed schedule there. {kept_by_ddp_mode('scheduler')}"
+            yield Difference(fact, remedy)
         elif is_declarable(scheduler) and not _is_constant(scheduler):
             yield from self._of_schedule(what, scheduler, _as_manifest(whole))
             if kind not in _CYCLES:
@@ -229,22 +228,18 @@ class Counterparts:
 
     def of_clipping(self, function: str, limit: float, norm_type: float | None) -> Iterator[Difference]:
         """Compare a call of `function` that clips to `limit`, by value if `norm_type` is None."""
-        training = self._training
+        max_value = self._training.clip_mean_value
+        max_norm = self._training.clip_mean_norm
         fact = f"the program's {function}() with a limit of {limit} has no effect"
         if norm_type is None:
-            if not _equal(limit, training.clip_mean_value):
-                yield _other_value(
-                    fact, "spec.training.clipMeanValue", training.clip_mean_value, limit, _KEPT_CLIPPING
-                )
+            if not _equal(limit, max_value):
+                yield _other_value(fact, "spec.training.clipMeanValue", max_value, limit, _KEPT_CLIPPING)
         elif norm_type != 2:
             fact += f", and spec.training.clipMeanNorm has no norm_type={norm_type}"
-            yield Difference(
-                fact, f"remove the call, and clip by the 2-norm or by value there. {_KEPT_CLIPPING}"
-            )
-        elif not _equal(limit, training.clip_mean_norm) and not _equal(limit, training.clip_norm):
-            yield _other_value(
-                fact, "spec.training.clipMeanNorm", training.clip_mean_norm, limit, _KEPT_CLIPPING
-            )
+            remedy = f"remove the call, and clip by the 2-norm or by value there. {_KEPT_CLIPPING}"
+            yield Difference(fact, remedy)
+        elif not _equal(limit, max_norm) and not _equal(limit, self._training.clip_norm):
+            yield _other_value(fact, "spec.training.clipMeanNorm", max_norm, limit, _KEPT_CLIPPING)
 
     def of_partial_clipping(self, function: str, left_out: set[int]) -> Iterator[Difference]:
         """Report that `function` has `left_out` parameters with a gradient, which are given by their ids."""

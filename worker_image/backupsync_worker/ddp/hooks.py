@@ -262,7 +262,7 @@ class Hooks:
                 self._time_synchronizing()
         else:
             result = original(*args, **kwargs)
-        self.reporter.host.progress.count_operation()
+        self.reporter.host.progress.operations += 1
         return result
 
     def _time_synchronizing(self) -> None:
@@ -310,7 +310,7 @@ class Hooks:
     def _run_engine(self, original: Function, /, *args: Any, **kwargs: Any) -> Any:
         """Run autograd and count that as progress. Both `backward` and `torch.autograd.grad` come here."""
         gradients = original(*args, **kwargs)
-        self.reporter.host.progress.count_operation()
+        self.reporter.host.progress.operations += 1
         if self.separate_copy is not None:
             self.separate_copy.after_gradients(args, gradients)
         return gradients

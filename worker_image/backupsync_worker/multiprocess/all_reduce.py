@@ -17,7 +17,7 @@ from backupsync.protocol.wire.buffer_rules import is_averaged
 from backupsync.protocol.wire.messages import LOCAL_PARAMETERS
 from backupsync.protocol.wire.schema import NUMBER_PREFIX, Schema, union
 from backupsync.reasons import Notice
-from backupsync_worker.multiprocess.coordination import WorkerGroup, delay_connection_errors, mismatch_error
+from backupsync_worker.multiprocess.coordination import WorkerGroup, delay_connection_errors
 from backupsync_worker.telemetry.logged_values import ProcessLog
 from backupsync_worker.tensors.flat_model import FlatModel
 
@@ -44,7 +44,7 @@ class AllReducer:
     """
 
     def __init__(self, group: WorkerGroup, device: torch.device) -> None:
-        self._local_rank = group.local_rank
+        self._group = group
         self._device = device
         distributed: Any = torch.distributed
         store = distributed.FileStore(group.memory.store.path, group.local_rank.processes)
@@ -96,7 +96,7 @@ class AllReducer:
                 f"must each use one device, but the process on {self._device} has a parameter on "
                 f"{parameter.device}"
             )
-            raise mismatch_error(self._local_rank, fact, "keep the model on the device that attach() chose")
+            raise self._group.mismatch(fact, "keep the model on the device that attach() chose")
         gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
         if gradient.layout != torch.strided:
             raise ProgramError("a gradient is sparse; construct the embedding with sparse=False")
@@ -155,12 +155,12 @@ class GradientCombiner:
             schema = Schema(entries)
             if schema.hash != flat.schema.hash:
                 fact = f"have different models: {flat.schema.difference(schema)}"
-                raise mismatch_error(group.local_rank, fact, "build the same model in each process")
+                raise group.mismatch(fact, "build the same model in each process")
         if flat.local and flat.changes is not None:
             digest = flat.changes.local.digests()[LOCAL_PARAMETERS]
             if len(set(group.all_gather("attach", digest))) > 1:
                 fact = "have loaded different frozen parameters"
-                raise mismatch_error(group.local_rank, fact, "load the same base model in each process")
+                raise group.mismatch(fact, "load the same base model in each process")
         self._reducer = AllReducer(group, flat.device)
         self._equal_losses = 0
 
@@ -171,19 +171,15 @@ class GradientCombiner:
         lengths = set(lengths_or_none) - {None}
         if len(lengths) > 1:
             fact = f"have datasets of different lengths, from {min(lengths)} to {max(lengths)} mini-batches"
-            raise mismatch_error(
-                self.group.local_rank,
+            raise self.group.mismatch(
                 fact,
                 "give each process the same dataset, and make sure that none reads files that another is "
                 "writing",
             )
         weights = [part.weight for part in parts if part.weight is not None]
         if weights and any(part.weight is None and part.left_out < part.examples for part in parts):
-            raise mismatch_error(
-                self.group.local_rank,
-                "disagree: some pass a weight with their loss and others do not",
-                "pass a weight in every process",
-            )
+            fact = "disagree: some pass a weight with their loss and others do not"
+            raise self.group.mismatch(fact, "pass a weight in every process")
         if not handed_out and own.loss and len(set(parts)) == 1:
             self._equal_losses += 1
         else:
@@ -283,6 +279,6 @@ class GradientCombiner:
         for entry in chain.from_iterable(schema.entries for schema in schemas):
             if shapes.setdefault(entry.name, (entry.dtype, entry.shape)) != (entry.dtype, entry.shape):
                 fact = f"have different shapes for buffer {entry.name!r}"
-                raise mismatch_error(self.group.local_rank, fact, "register it with persistent=False")
+                raise self.group.mismatch(fact, "register it with persistent=False")
         assert flat.changes is not None
         flat.changes.follow(reduce(union, schemas))

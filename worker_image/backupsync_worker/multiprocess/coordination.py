@@ -119,6 +119,11 @@ class WorkerGroup(ABC):
     def all_gather(self, point: SyncPoint, value: T) -> list[T]:
         """Return every process's `value` in order, or raise Abandon if one has given up the gradient."""
 
+    def mismatch(self, fact: str, remedy: str) -> ProgramError:
+        """Build the error for processes that differ. `fact` completes "the processes of a worker ..."."""
+        setting = f"spec.worker.processes = {self.local_rank.processes}"
+        return ProgramError(f"{setting}: the processes of a worker {fact}; {remedy}, or set processes to 1")
+
 
 class Leader(WorkerGroup):
     """Process 0 of a multi-process worker, which talks to the aggregator and coordinates the others."""
@@ -144,11 +149,8 @@ class Leader(WorkerGroup):
                 self.returned = message.returned
                 raise Abandon
             if message.point != point:
-                raise mismatch_error(
-                    self.local_rank,
-                    "run their training loops for different numbers of steps",
-                    "give each process the same dataset",
-                )
+                fact = "run their training loops for different numbers of steps"
+                raise self.mismatch(fact, "give each process the same dataset")
         values = [value, *(message.value for message in messages)]
         for number in self._pipes:
             self._reply(number, values)
@@ -224,14 +226,6 @@ class Follower(WorkerGroup):
         message.point = point
         message.value = value
         self._pipe.send(message)
-
-
-def mismatch_error(local_rank: LocalRank, fact: str, remedy: str) -> ProgramError:
-    """Build the error for processes that differ. `fact` completes "the processes of a worker ..."."""
-    return ProgramError(
-        f"spec.worker.processes = {local_rank.processes}: the processes of a worker {fact}; {remedy}, or set "
-        "processes to 1"
-    )
 
 
 @contextmanager

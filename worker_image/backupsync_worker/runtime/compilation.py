@@ -5,5 +5,10 @@ import sys
 
 def has_compiled() -> bool:
     """Whether `torch.compile` has compiled a graph in this process."""
-    dynamo = sys.modules.get("torch._dynamo.utils")
-    return dynamo is not None and bool(dynamo.counters["stats"]["unique_graphs"])
+    return count_compiled_graphs() > 0
+
+
+def count_compiled_graphs() -> int:
+    """Return how many graphs it has compiled."""
+    counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
+    return int(counters.get("stats", {}).get("unique_graphs", 0))

@@ -72,13 +72,8 @@ def restore(
         attempts.append(_Attempt(snapshot.number, ignores_seeds=True))
     for attempt in attempts:
         with _errors_of_stream():
-            cursor = Cursor(
-                copy_of_stream(dataset),
-                snapshot.batching,
-                snapshot.epoch,
-                snapshot.epoch_start,
-                micro_batch_size,
-            )
+            stream = copy_of_stream(dataset)
+            cursor = Cursor(stream, snapshot.batching, snapshot.epoch, snapshot.epoch_start, micro_batch_size)
             if _restore_and_compare(cursor, snapshot, attempt):
                 return cursor, not drops_buffer
     # The numbers after a stream's own seed may decide which examples it holds out.

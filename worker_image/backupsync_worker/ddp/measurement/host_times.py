@@ -1,7 +1,6 @@
 """Measures the parts of a pass that only the host sees, such as data loading and garbage collection."""
 
 import math
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ from msgspec import structs
 
 from backupsync.protocol.wire.ddp_messages import Counts, Done
 from backupsync_worker.ddp.measurement.loading_times import LoadingTimes
+from backupsync_worker.runtime.compilation import count_compiled_graphs
 from backupsync_worker.runtime.stacks import Frame, user_line
 from backupsync_worker.telemetry.script_threads import SCRIPT_THREADS
 
@@ -38,10 +38,6 @@ class Progress:
     def counts(self) -> Counts:
         """Return the counts that should be equal in all ranks, so that a difference can explain a hang."""
         return Counts(batches=self._batches, backward_passes=self._backward_passes)
-
-    def count_operation(self) -> None:
-        """Count a collective, send, receive or backward pass that has returned: the rank does not hang."""
-        self.operations += 1
 
     def count_batch(self, dataset: object) -> None:
         """Count a batch that a data loader has delivered from `dataset` to the rank's training thread."""
@@ -133,16 +129,6 @@ class HostTimes:
             self.in_loader = False
             self.loader_seconds = max(0.0, self._own_clock() - began)
 
-    def note_batch(self, dataset: object) -> None:
-        """Record that a loader has delivered a batch of `dataset`, and how long the call took."""
-        self.loading.add_fetch(id(dataset), self.loader_seconds, has_ended=False)
-        self.progress.count_batch(dataset)
-
-    def note_end_of_data(self, dataset: object) -> None:
-        """Record that a loader of `dataset` has no more batches, and how long the call took."""
-        self.loading.add_fetch(id(dataset), self.loader_seconds, has_ended=True)
-        self.out_of_data |= self.loading.was_read_before(id(dataset))
-
     def _own_clock(self) -> float:
         """A clock that stands still in collectives, and in garbage collections between passes."""
         return time.monotonic() - self._gc["other"] - self.waited
@@ -164,7 +150,7 @@ class HostTimes:
         in_passes = self._in_passes
         self._in_passes = 0.0
         compiled_before = self._compiled_graphs
-        self._compiled_graphs = _count_compiled_graphs()
+        self._compiled_graphs = count_compiled_graphs()
         collected = self._gc
         self._gc = dict.fromkeys(self._gc, 0.0)
         return structs.replace(
@@ -183,8 +169,3 @@ class HostTimes:
             compilations=max(0, self._compiled_graphs - compiled_before),
             threads=SCRIPT_THREADS.loads(self.thread),
         )
-
-
-def _count_compiled_graphs() -> int:
-    counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
-    return int(counters.get("stats", {}).get("unique_graphs", 0))

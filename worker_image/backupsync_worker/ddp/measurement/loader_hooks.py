@@ -89,9 +89,11 @@ class LoaderHooks:
                 self._reporter.load_data()
                 batch = original(iterator)
         except StopIteration:
-            self._host.note_end_of_data(dataset)
+            self._host.loading.add_fetch(id(dataset), self._host.loader_seconds, has_ended=True)
+            self._host.out_of_data |= self._host.loading.was_read_before(id(dataset))
             raise
-        self._host.note_batch(dataset)
+        self._host.loading.add_fetch(id(dataset), self._host.loader_seconds, has_ended=False)
+        self._host.progress.count_batch(dataset)
         self._steps.after_fetch(batch)
         self._unseen_backward.after_fetch(batch)
         return batch

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
@@ -264,13 +264,6 @@ class StepObserver:
         self.report_iteration(self._loss)
 
 
-class _Communication(NamedTuple):
-    """How many collectives, and how many point-to-point sends and receives, a rank has started so far."""
-
-    collectives: int | None  # None if it is unknown
-    messages: int
-
-
 class UnseenBackwardObserver:
     """Times iterations by the optimizer's steps, in a script that bypasses `torch.autograd.backward`.
 
@@ -297,7 +290,7 @@ class UnseenBackwardObserver:
         self._step_hook = ExitStack()
         self._device = torch.device("cpu")
         self._has_failed = False
-        self._at_last_step: WeakKeyDictionary[Optimizer, _Communication] = WeakKeyDictionary()
+        self._at_last_step: WeakKeyDictionary[Optimizer, tuple[int | None, int]] = WeakKeyDictionary()
         self._is_timing = False
         self._counted_optimizers: WeakSet[Optimizer] = WeakSet()
         """The optimizer whose steps end iterations, once one is chosen. The set lets it be freed."""
@@ -340,11 +333,12 @@ class UnseenBackwardObserver:
         if self._counted_optimizers and optimizer not in self._counted_optimizers:
             return False
         before = self._at_last_step.get(optimizer)
-        now = _Communication(count_collectives(), self._steps.messages)
+        collectives = count_collectives()
+        now = (collectives, self._steps.messages)
         self._at_last_step[optimizer] = now
         if before is None:
             return False
-        return now != before or now.collectives is None or _is_only_rank()
+        return now != before or collectives is None or _is_only_rank()
 
     def _report_iteration(self, optimizer: Optimizer) -> None:
         if not self._is_timing:
