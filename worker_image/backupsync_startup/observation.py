@@ -47,7 +47,6 @@ def observe_after_import() -> None:
 
 
 def _launch() -> str:
-    """Return an ID of the torchrun run or srun step that this process belongs to, from its environment."""
     return "/".join(os.environ.get(name, "") for name in ("TORCHELASTIC_RUN_ID", "SLURM_STEP_ID"))
 
 

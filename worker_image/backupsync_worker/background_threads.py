@@ -67,7 +67,6 @@ def _join_threads(training_threads: Collection[threading.Thread]) -> list[thread
 
 
 def _is_blocked(thread: threading.Thread) -> bool:
-    """Return whether the thread is waiting for a queue, an event or another thread."""
     ident = thread.ident or 0
     stack = read_stacks(ident).get(ident)
     if stack is None:

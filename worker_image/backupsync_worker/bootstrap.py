@@ -274,7 +274,6 @@ def _outdated_constraints(lines: list[str], here: Path, packages: Path) -> list[
 
 
 def _pins_of_torch() -> list[str]:
-    """Pin torch and the packages of which it needs one specific release, such as Triton."""
     from importlib.metadata import requires  # noqa: PLC0415
 
     exact = (re.match(r"([\w.-]+)(\[.*?\])? *\(?[=~]=", line) for line in requires("torch") or ())
@@ -321,7 +320,6 @@ def _pip(here: Path, arguments: list[str], environment: dict[str, str]) -> str:
 
 
 def _describe_additions(packages: Path) -> str:
-    """List what was installed into the directory `packages`, with the image's versions that it hides."""
     described = []
     for folder in sorted(packages.glob("*.dist-info")):
         name, _, version = folder.stem.partition("-")

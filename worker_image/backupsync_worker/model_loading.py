@@ -129,7 +129,6 @@ def _read_spec(manifest: Path, settings: Mapping[str, Any]) -> JobSpec:
 
 
 def _choose_checkpoint(directory: Path, iteration: int | None) -> Path:
-    """Return `directory` if it is a checkpoint, and otherwise its checkpoint of `iteration`."""
     names = names_in(directory)
     if DOCUMENT in names:
         return directory
@@ -146,7 +145,6 @@ def _choose_checkpoint(directory: Path, iteration: int | None) -> Path:
 def _read_checkpoint(
     folder: Path, iteration: int | None, name: str
 ) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Return the tensors and the metadata of the model file `name`, as `get-model` makes it of `folder`."""
     try:
         with tempfile.TemporaryDirectory(prefix="backupsync-") as scratch:
             extract_models(folder, Path(scratch), (name,))

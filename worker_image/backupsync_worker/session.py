@@ -104,8 +104,7 @@ class Session:
         """The threads that were running when the training loop ended, such as the script's prefetchers."""
         self.closed = False
         self.program: object = None
-        self.optimizer: ProgramOptimizer | None = None
-        """That program's own optimizer; None if the job has the manifest's."""
+        self.optimizer: ProgramOptimizer | None = None  # None if the job has the manifest's
         self.custom_loop = True
         """Whether the script may read its model after `push`, so parameters must not change in place."""
         if cpu_warning is not None and not self._process:

@@ -91,7 +91,6 @@ def _is_searched(function: FunctionType, packages: set[str]) -> bool:
 
 
 def _inner_values(value: Any, unless_called: Collection[str]) -> Iterator[object]:
-    """Yield the methods of a class, or the functions within a descriptor or a decorator."""
     if isinstance(value, type):
         for base in value.__mro__:
             yield from (member for name, member in vars(base).items() if name not in unless_called)

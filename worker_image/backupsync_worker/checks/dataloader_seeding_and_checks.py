@@ -51,8 +51,6 @@ _shared: list[bool] = []
 
 
 class _Draw(NamedTuple):
-    """A mini-batch that the program has read from its own loader, with the hashes that are still needed."""
-
     source: LoaderPass
     size: int | None
     hashes: list[bytes | None]
@@ -60,8 +58,6 @@ class _Draw(NamedTuple):
 
 
 class _Push(NamedTuple):
-    """What the program has read for one `session.push()`."""
-
     draws: list[_Draw]
     loss: float | None = None
     """The loss, if equal mini-batches prove nothing without it."""

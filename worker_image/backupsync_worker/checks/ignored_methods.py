@@ -166,7 +166,6 @@ class _MethodCheck:
         return not held.isdisjoint(map(id, self._model.parameters()))
 
     def _is_the_jobs(self, value: object) -> bool:
-        """Whether `value` is one of the job's optimizers, or a scheduler that `schedule` may apply to one."""
         if self._optimizer is None or _optimizer_of(value) not in self._optimizer.optimizers:
             return False
         return isinstance(value, Optimizer) or self._optimizer.description.has_schedule

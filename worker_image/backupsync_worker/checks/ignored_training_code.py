@@ -113,10 +113,7 @@ def _names_in(member: object) -> Iterator[str]:
 
 
 class IgnoredCodeCheck:
-    """Fails the job if the program's optimizer, scheduler, clipping or GradScaler differs from the manifest.
-
-    They have no effect on the job's model, so the job would train another model than the code describes.
-    """
+    """Fails the job if the program's optimizer, scheduler, clipping or GradScaler is not the manifest's."""
 
     def __init__(
         self,
@@ -148,7 +145,6 @@ class IgnoredCodeCheck:
         self._searches_graph = True
         self._clipped_by_value: set[int] = set()
         self.has_scaled = False
-        """Whether a GradScaler has scaled a tensor since the latest loss was checked."""
         replicas = spec.aggregation.workers * spec.worker.process_count
         self._synchronized_norms = {
             name: module
@@ -240,7 +236,6 @@ class IgnoredCodeCheck:
             )
 
     def _is_idle(self, optimizer: Any) -> bool:
-        """Whether this optimizer for the job's model has existed during training, and has no state."""
         if self._optimizer is not None:
             return optimizer in self._optimizer.optimizers
         return isinstance(optimizer, Optimizer) and bool(self._rates.get(optimizer)) and not optimizer.state
@@ -327,7 +322,6 @@ class IgnoredCodeCheck:
         return unscaled
 
     def _unscale(self, loss: Tensor) -> Tensor:
-        """Return `loss` as it was before a GradScaler scaled it, and disable that scaler."""
         self.has_scaled = False
         scaler, unscaled = getattr(loss, "_backupsync_scaled", (None, loss))
         if any(_SCALED in node.metadata for node in graph_nodes(unscaled)):

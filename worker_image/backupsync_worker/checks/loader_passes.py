@@ -31,12 +31,10 @@ class LoaderPass:
     dataset: Any
     in_order: bool
     shuffles_all: bool
-    batch_size: int | None
-    """None if the loader has a custom batch sampler, or does not batch."""
+    batch_size: int | None  # None without torch's own batch sampler
     is_plain: bool
     """Whether the sampler is one of torch's, which ends with the epoch and does not pad whole batches."""
     has_length: bool
-    """Whether the sampler has a length."""
     has_one_batch: bool
     epoch: int | None
     """What `set_epoch` has told the sampler, if it keeps that as `DistributedSampler` does."""

@@ -272,7 +272,6 @@ def _other_value(fact: str, field: str, declared: object, wanted: object, kept: 
 
 
 def _in_a_group(difference: Difference, optimizer: Optimizer, key: str, value: object) -> Difference:
-    """Advise a parameter group instead, if the optimizer's groups have different values of `key`."""
     if all(_equal(group.get(key), value) for group in optimizer.param_groups):
         return difference
     return difference._replace(
@@ -327,7 +326,6 @@ def _torch_class(optimizer: Optimizer) -> str | None:
 
 
 def _update_rule(kind: str, arguments: Mapping[str, Any]) -> str:
-    """Return `kind`, except that Adam and AdamW differ only if they decay weights, and in how they do."""
     if kind not in ("Adam", "AdamW"):
         return kind
     is_decoupled = kind == "AdamW" or arguments.get("decoupled_weight_decay")
@@ -376,7 +374,6 @@ def _parts(schedule: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def _arguments(scheduler: Any) -> dict[str, Any]:
-    """Return those arguments of a torch scheduler's constructor that it still knows."""
     known = vars(scheduler).copy()
     if "milestones" in known:
         known["milestones"] = sorted(known["milestones"].elements())

@@ -128,7 +128,6 @@ def may_join(script: Path) -> bool:
 
 
 def _sources_of(name: str) -> list[Path]:
-    """Return the Python files of a top-level module or package. Raises ImportError if it is missing."""
     module = sys.modules.get(name)
     spec = getattr(module, "__spec__", None) if name in sys.modules else importlib.util.find_spec(name)
     if spec is None and name not in sys.modules:

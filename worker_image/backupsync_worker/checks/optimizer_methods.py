@@ -112,7 +112,6 @@ def _arguments(program: object, method: str, count: int) -> list[str] | None:
 
 
 def _check_rates_exist(optimizer: ProgramOptimizer, training: TrainingSpec) -> None:
-    """Refuse the manifest's settings for the rate if an optimizer computes its own."""
     settings = {
         "schedule": training.schedule is not None,
         "warmup": training.warmup is not None,

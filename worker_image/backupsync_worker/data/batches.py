@@ -347,7 +347,6 @@ class Batches:
         return epoch
 
     def _locate(self, ticket: int) -> tuple[int, slice]:
-        """Return the epoch of the mini-batch with index `ticket`, and its slice of that epoch's shuffle."""
         assert self.batches_per_epoch is not None
         assert self.length is not None
         full_size = self._batch_size
@@ -414,7 +413,6 @@ class Batches:
         return self._checks.check_examples(self._read, task, pool, compares_workers=self._compares_workers)
 
     def _read_in_worker(self, cause: str) -> None:
-        """Stop the loader processes for good, because they do not have the dataset as the worker has it."""
         self.close()
         self._loader = self._loader.model_copy(update={"workers": 0})
         self._warn_once(
@@ -468,7 +466,6 @@ class Batches:
         )
 
     def _read_for_collate(self, key: BatchKey) -> list[Any]:
-        """Return the uncollated examples, or their indices if `__getitems__` must get whole micro-batches."""
         if not self._in_blocks:
             return self.indices(number_of(key))
         return [example for task in self._tasks(key) for example in self._read_block(task)]

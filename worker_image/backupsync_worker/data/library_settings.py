@@ -31,7 +31,6 @@ def assigned_library_variables() -> dict[ModuleType | type, dict[str, Any]]:
 
 @functools.cache
 def _assigned_paths(file: str) -> frozenset[str]:
-    """Return the full names of the attributes of imported objects that a source file assigns."""
     try:
         nodes = list(ast.walk(ast.parse(Path(file).read_bytes())))
     except (OSError, SyntaxError, ValueError, RecursionError):  # such as a compiled module

@@ -35,7 +35,6 @@ from backupsync_worker.runtime.shown_output import SHOWN_OUTPUT
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 Fetch = Callable[[Any], Any]
-"""Reads the examples of a task in a loader process."""
 Finish = Callable[[Any, list[Any]], Any]
 """Collates a mini-batch in a loader process, given its ticket and the results of its tasks."""
 
@@ -65,8 +64,6 @@ class _Read(NamedTuple):
 
 
 class _Finish(NamedTuple):
-    """Asks a loader process to collate one mini-batch from the pickled examples that others have read."""
-
     ticket: Any
     parts: list[Pickled]
 
@@ -77,10 +74,7 @@ class _Failure(NamedTuple):
 
 
 class LoaderPool:
-    """Loader processes that read examples by calling `fetch`, each with a thread that waits for its replies.
-
-    Raises ProgramError if `fetch`, which holds the dataset, cannot be pickled.
-    """
+    """Loader processes that read examples by calling `fetch`. Raises ProgramError if it cannot be pickled."""
 
     def __init__(self, fetch: Fetch, processes: int, finish: Finish | None = None) -> None:
         self._shared_pickle = _pack(fetch, finish)
@@ -159,8 +153,6 @@ class LoaderPool:
 
 
 class _LoaderProcess:
-    """A child process that loads data, like a DataLoader's worker, and the parent's end of its pipe."""
-
     def __init__(self, context: multiprocessing.context.ForkServerContext) -> None:
         own_end, child_end = context.Pipe()
         self._channel = Channel(own_end)
@@ -266,7 +258,6 @@ def _exit_with_parent() -> None:
 
 
 def _portable(error: BaseException) -> BaseException:
-    """Return `error` if it survives pickling, or else a RuntimeError with its text and example's index."""
     try:
         pickle.loads(pickle.dumps(error))  # noqa: S301
     except Exception:  # pickling can raise anything

@@ -36,8 +36,6 @@ _METHOD_WRAPPERS: Final = (staticmethod, classmethod, property)
 
 
 class _Variables(NamedTuple):
-    """The variables of one of the program's modules or classes, as they are sent to a loader process."""
-
     owner: str | type  # a module's name, or a class
     values: dict[str, Any]
     unsent: list[str]  # those that cannot be pickled
@@ -210,7 +208,6 @@ def _variables_of(owner: ModuleType | type, code: _UsedCode) -> _Variables:
 
 
 def _sendable(value: Any) -> Any:
-    """Return the value if it can be pickled, or else its `_Contents`, or raise PicklingError."""
     if survives_pickling(value):
         return value
     if callable(value) or not (issubclass(type(value), dict) or attributes_of(value)):

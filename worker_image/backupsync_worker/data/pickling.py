@@ -189,7 +189,6 @@ class ViewPickler(TensorPickler):
         self.stream: Final = stream
         self.views: dict[Layout, View] = {}
         self.arrays: list[Tensor | np.ndarray[Any, Any]] = []
-        """The tensors and arrays that were pickled and can be rebuilt as views."""
 
     def reducer_override(self, obj: Any) -> Any:
         """Pickle a tensor or an array whose layout is in `views` as that view."""
@@ -232,8 +231,6 @@ def dump_with_views(value: Any, create_pickler: Callable[[], _Pickler]) -> _Pick
 
 
 class _DatasetPickler(ViewPickler):
-    """Pickles mapped arrays as references to their files, and puts large buffers into `buffers`."""
-
     def __init__(self, large_bytes: float, cpu_only: bool) -> None:
         buffers: list[memoryview] = []
 

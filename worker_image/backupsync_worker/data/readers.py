@@ -157,8 +157,6 @@ class MapReader:
 
 
 class _Trial(NamedTuple):
-    """The outcome of reading some examples only to see how `__getitems__` behaves."""
-
     is_list: bool
     examples: bytes
     draws: bytes

@@ -85,7 +85,6 @@ def shared_views(layouts: Sequence[Layout], buffers: Iterable[Any]) -> dict[Layo
 def _overlapping(
     layouts: Iterable[Layout], bounds_of: Callable[[Layout], tuple[int, int]]
 ) -> Iterator[list[Layout]]:
-    """Yield the groups of layouts whose bounds overlap, directly or through others."""
     group: list[Layout] = []
     group_stop = 0
     for (start, stop), layout in sorted((bounds_of(layout), layout) for layout in layouts):

@@ -41,8 +41,7 @@ class Credentials(NamedTuple):
     rank: int
     attempt: int = 1
     wire: WireSpec = WireSpec()
-    proof: type[RankProof] = RankProof
-    """The type of handshake message, which says whether a rank, an agent or a supervisor connects."""
+    proof: type[RankProof] = RankProof  # says whether a rank, an agent or a supervisor connects
 
 
 def say(message: str) -> None:
@@ -91,8 +90,7 @@ class Connection:
     """
 
     def __init__(self, *, has_backups: bool = True) -> None:
-        self.has_backups = has_backups
-        """Whether the job has had backup workers at any time."""
+        self.has_backups = has_backups  # at any time
         self.pace = _NEVER_ASKS
         """The aggregator's latest word on whether this rank is slow, and should ask before each pass."""
         self.heartbeat: Callable[[], wire.Heartbeat] | None = None
@@ -242,7 +240,6 @@ class Connection:
             context.term()
 
     def _serve(self, context: "zmq.Context[zmq.Socket[bytes]]", credentials: Credentials) -> None:
-        """Stay connected and send heartbeats, until the connection closes or gets other credentials."""
         connector = Connector(context, credentials.endpoint, credentials.key, credentials.wire, wire.TO_RANK)
         outage = _Outage(time.monotonic(), credentials.wire.timeout_seconds)
         interval = min(_HEARTBEAT_SECONDS, credentials.wire.heartbeat_seconds)

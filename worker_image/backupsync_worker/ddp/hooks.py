@@ -114,10 +114,8 @@ class Hooks:
         self._on_plain_iteration = on_plain_iteration
         self.step_ends: StepEnds | None = None
         self.separate_copy: SeparateCopyCheck | None = None
-        self.used = False
-        """Whether the script has run a DDP model."""
-        self.balances = False
-        """Whether the script uses `balance()`, which rules out skipping."""
+        self.used = False  # the script has run a DDP model
+        self.balances = False  # the script uses `balance()`, which rules out skipping
         self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
         self.steps = StepObserver(reporter, on_plain_iteration)
         self._unseen_backward = UnseenBackwardObserver(
@@ -129,7 +127,6 @@ class Hooks:
         )
         self._in_backward = False
         self._observing = False
-        """Whether the current backward pass is watched, to learn if skipping it would be safe."""
         self._activation_reading_line = ""
         """Where the script has asked for an activation's gradient since the last backward pass, if it has."""
         self._nested: list[Tensor] | None = None
@@ -428,7 +425,6 @@ class Hooks:
         return model
 
     def _needs_inspection(self, models: list[Model]) -> bool:
-        """Whether to inspect a pass that will not be skipped, to learn whether skipping would be safe."""
         is_due_again = self.reporter.iteration % _REINSPECT == 0
         for model in models:
             if model.inspections[model.synchronizes] < WARM_UP or (is_due_again and model.unsafe):
@@ -454,7 +450,6 @@ class Hooks:
         return not problem
 
     def _observe(self, model: Model, graph: Graph, compute: Callable[[], None]) -> None:
-        """Compute a backward pass, and watch it for anything that would make skipping it unsafe."""
         new_nodes = model.unobserved(graph) if model.warmed_up else []
         self._observing = True
         counter = CommunicationCounter()
@@ -481,7 +476,6 @@ class Hooks:
                 handle.remove()
 
     def _finish(self, models: list[Model], loss: Tensor, skipped: Model | None, data: Verdict) -> None:
-        """Rescale the gradients if DDP has all-reduced them, and report the pass."""
         iteration = self.reporter.iteration
         has_backups = self.reporter.connection.has_backups
         reduced = []
@@ -529,7 +523,6 @@ class Hooks:
         self._gradient_watch.push(Patch.DDP_OBSERVATION.replace(nn.Parameter, "grad", watched))
 
     def _mark(self, model: Model, problem: Problem | None) -> None:
-        """Record whether passes of the current kind, under or outside `no_sync()`, are safe to skip."""
         if problem:
             model.unsafe.add(model.synchronizes)
         else:

@@ -53,10 +53,7 @@ READS_ACTIVATIONS: Final = Problem(
 
 
 class _Versions(NamedTuple):
-    """A snapshot of a model's version counters, to tell whether its gradients or parameters were written."""
-
-    gradients: list[tuple[int, int]]
-    """The `id()` and the tensor version counter of each parameter's `.grad`."""
+    gradients: list[tuple[int, int]]  # the `id()` and the version counter of each
     parameters: int
     """The sum of their version counters, which changes if an optimizer steps inside backward."""
 
@@ -85,8 +82,7 @@ class Model:
         """Whether a forward pass with gradients has begun, and its backward pass has not finished."""
         self.synchronizes = False
         """Whether the latest forward pass ran outside `no_sync()`."""
-        self.inspections: Counter[bool] = Counter()
-        """How many graphs were inspected, for each value of `synchronizes`."""
+        self.inspections: Counter[bool] = Counter()  # by the value of `synchronizes`
         self.unsafe: set[bool] = set()
         """The values of `synchronizes` whose passes the last inspection found unsafe to skip."""
         self.iteration: Tensor | None = None
@@ -102,10 +98,8 @@ class Model:
         self._observed: dict[bool, set[Hashable]] = {}
         """The kinds of custom node and hook in observed passes, by `synchronizes`. No other is skipped."""
         self._observed_problem: Problem | None = None
-        self._reentrant = False
-        """Whether an observed backward pass had a nested one, as with reentrant checkpointing."""
-        self._passes = 0
-        """The number of backward passes, computed or skipped, since DDP's last all-reduce."""
+        self._reentrant = False  # an observed backward pass had a nested one
+        self._passes = 0  # computed or skipped, since DDP's last all-reduce
         self._computed_passes = 0
         self._undisturbed_iterations = 0
         """For how many iterations in a row the script has left the gradients alone between micro-batches."""
@@ -116,8 +110,7 @@ class Model:
         self._reducer_stats: list[int] = self.ddp.reducer.get_backward_stats()
         """A change proves that DDP's reducer has run. No change proves nothing, as two runs can take equally
         long, so this is only ever used to rule out a skip."""
-        self._forward_nodes = range(0)
-        """The sequence numbers of the autograd nodes that the last forward pass created."""
+        self._forward_nodes = range(0)  # the sequence numbers of the last forward pass's nodes
 
     @property
     def spans_all_ranks(self) -> bool:

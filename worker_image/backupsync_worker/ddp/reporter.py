@@ -59,8 +59,7 @@ class Reporter:
         # Where the script trains.
         self.thread: int | None = None
         """The native ID of the training thread, which ran the last forward pass with gradients."""
-        self.stream: object = None
-        """The CUDA stream of the last forward pass with gradients; None on a CPU."""
+        self.stream: object = None  # that thread's CUDA stream; None on a CPU
         self.timer = PhaseTimer(torch.device("cpu"))
         self._device = "cpu"
 
@@ -71,15 +70,13 @@ class Reporter:
         self._iteration_offset = 0
         """The iterations that other ranks have counted but this one has not, as under DDP's `join()`."""
         self._in_forward = False
-        self._forward_passes = 0
-        """How many forward passes with gradients have begun since the previous backward pass."""
+        self._forward_passes = 0  # with gradients, since the last backward pass
 
         # The input of the current pass.
         self._examples = 0
         self._size = 0
         self.loader_batch_sizes: set[int] = set()
         self._input_is_batch = False
-        """Whether the first dimension of the model's latest input was taken for its number of examples."""
         self._batch_size = 0  # of the current batch of `balance()`, if any
         self._usual_size = 0
         self._batch_examples = 0  # in the current pass
@@ -94,7 +91,6 @@ class Reporter:
         self._collectives_after_forward: int | None = None
         """A higher count at the start of backward reveals an untimed collective. None after a timed one."""
         self._waited_after_forward = False
-        """Whether this pass has had a collective between forward and backward."""
         self._communicates = False
         """Whether the previous pass had a collective between forward and backward. All ranks leave that
         together, which hides who was late, so the rank then reports its time right after forward."""

@@ -33,8 +33,7 @@ class Sampling(NamedTuple):
 
     flaw: str = ""
     """Why they may not be a random part of all data, as a clause; empty if they are one."""
-    size: int = 0
-    """The length of the dataset that is divided among all ranks; 0 if there is none."""
+    size: int = 0  # of the dataset that is divided among all ranks, if any
     order: Hashable = None
     """What the order of the examples follows from, such as a seed; None if they are not shuffled."""
     part: int | None = None
@@ -60,7 +59,6 @@ def sampling_of(dataset: object, index_sampler: object, *, may_try: bool) -> Sam
 
 
 def _layers(sampler: object) -> list[Any]:
-    """Return `sampler` and the samplers inside it, down to the one that draws the examples."""
     layers = [sampler]
     while not isinstance(layers[-1], DistributedSampler):
         attributes = getattr(layers[-1], "__dict__", {})
@@ -153,7 +151,6 @@ def _stand_in(dataset: Any) -> Sequence[Any]:
 
 
 def _classes(modules: tuple[str, ...], name: str) -> list[type]:
-    """Return the class `name` from each of these modules that the script has imported."""
     return [kind for module in modules if (kind := getattr(sys.modules.get(module), name, None))]
 
 

@@ -31,8 +31,6 @@ _SAMPLED_VALUES: Final = 64
 
 
 class _Sample(NamedTuple):
-    """Some values of a tensor at the end of a backward pass, and their gradient, which may be empty."""
-
     tensor: Tensor
     values: list[float]
     gradient: list[float]

@@ -100,8 +100,7 @@ class Rank:
         on_step_end: Callable[[int], None] | None = None,
     ) -> None:
         Rank.current = self
-        self.backups = backups
-        """The job's number of backup workers when the rank started."""
+        self.backups = backups  # when the rank started
         self._trusts_data = trusts_data
         self.connection = Connection(has_backups=backups > 0)
         self._host = HostTimes()
@@ -197,7 +196,6 @@ class Rank:
         return self.hooks.reporter.timer.unfinished if self.hooks else ""
 
     def _report_own_standstill(self, position: Position) -> None:
-        """Print the stack of a rank that seems to hang, when no aggregator is connected to report it."""
         place = describe_place(position)
         if position.still_seconds < HANG_SECONDS or place in self._reported_places:
             return

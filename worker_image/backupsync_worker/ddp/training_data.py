@@ -34,11 +34,8 @@ class Verdict(NamedTuple):
 
 @dataclass(eq=False)
 class _Epoch:
-    """One loop of the script over a loader."""
-
     sampling: Sampling
-    fetched_in: int
-    """The iteration in which the script last asked for a batch."""
+    fetched_in: int  # the iteration of its latest batch
     lasts_until: int
     """The number of backward passes at which all its batches so far are used up, at one per pass."""
     feeds: bool = False
@@ -55,7 +52,6 @@ class TrainingData:
         """What ends the job, given the fact, if two ranks train on the same part of the data."""
         self._reporter = reporter
         self._epochs: WeakKeyDictionary[object, _Epoch] = WeakKeyDictionary()
-        """The current epoch of each loader's iterator."""
         self._recent: set[_Epoch] = set()
         self._fed_in: int | None = None
         """The last iteration that a loader was known to feed, or else the first one."""

@@ -132,8 +132,7 @@ class PartialLoss(NamedTuple):
     examples: int
     weight: float | None
     """The items that `loss` averages over. If None, `loss` is already scaled by its share of the examples."""
-    left_out: int = 0
-    """How many of the examples are not part of the mean loss, because their micro-batch was skipped."""
+    left_out: int = 0  # the examples of skipped micro-batches
     has_left_out: bool = False
 
 
@@ -247,7 +246,6 @@ class GradientCombiner:
         return [process_log for _, process_log in gathered]
 
     def _changed(self, name: str, tensor: Tensor) -> Tensor:
-        """Return which elements of a buffer differ from the loaded ones; all, if it has a new shape."""
         before = self._flat.loaded_values[name].to(tensor.device)
         if before.shape != tensor.shape:
             return torch.ones_like(tensor, dtype=torch.bool)

@@ -133,8 +133,7 @@ class Leader(WorkerGroup):
         self._pipes = pipes
         self._unanswered: dict[int, FollowerMessage] = {}
         self.awaited: int | None = None
-        self.ended: Exit | None = None
-        """The exit code with which the leader has told the follower processes to end; None until then."""
+        self.ended: Exit | None = None  # the code with which the followers were told to exit
         self.notice: Notice = lambda *_: None
         self.finish: Callable[[str], None] = lambda _: None
         self.reading: Callable[[], None] = lambda: None

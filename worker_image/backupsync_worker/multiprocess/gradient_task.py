@@ -24,8 +24,7 @@ class MultiProcessAccumulation(Accumulation):
     def __init__(self, combiner: GradientCombiner, *arguments: Any, **keywords: Any) -> None:
         super().__init__(*arguments, defers_sending=True, stream=combiner.group.local_rank.stream, **keywords)
         self._combiner = combiner
-        self.own_examples = 0
-        """This process's unskipped examples in the gradient, over all local steps."""
+        self.own_examples = 0  # without skipped ones, over all local steps
 
     def all_reduce(self, weight: float | None, *, handed_out: bool) -> float | None:
         """All-reduce the gradient, and return the sum of all loss weights, or None without weights."""

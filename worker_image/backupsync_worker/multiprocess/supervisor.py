@@ -139,7 +139,6 @@ class ProcessSupervisor:
 
 
 def _set_up_follower(parent: int, message: MemoryFile) -> None:
-    """Make this process die with `parent`, and write its last message and stacks to `message`."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(Exit.CRASHED)

@@ -73,7 +73,6 @@ class FollowerLoop(WorkerLoop):
         combiner = GradientCombiner(group, self._flat, notice, lambda: self.batches_per_epoch)
         self._create_task = task_factory(combiner, self._steps, self._optimizer_state)
         self._schema = self._flat.schema
-        """The layout of the parameters that the leader shares with this process."""
 
     def finish(self, why: str) -> None:
         """Request the end of the job's training for the reason `why`, through the worker's process 0."""
@@ -181,7 +180,6 @@ class LeaderLoop(WorkerLoop):
         return loaded
 
     def _publish(self, iteration: int) -> PublishedParameters:
-        """Copy the parameters to shared memory while the followers are idle, and return their message."""
         inbox = self._member.inbox
         memory = self._group.memory
         schema = self._flat.schema

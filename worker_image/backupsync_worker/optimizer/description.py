@@ -133,7 +133,6 @@ def _is_torchs(optimizer: Optimizer) -> bool:
 
 
 def _check_needs(optimizer: Optimizer) -> None:
-    """Refuse an optimizer that was given, or that keeps, an object that exists only in the worker."""
     positional, keywords = _calls.get(optimizer, ((), {}))
     for value in (*positional, *keywords.values(), *vars(optimizer).values()):
         is_module = isinstance(value, nn.Module) and not isinstance(value, nn.ParameterList)

@@ -197,7 +197,6 @@ def _initial_values(group: dict[str, Any]) -> dict[str, Any]:
 
 
 def _mutable_keys(values: dict[str, Any]) -> Iterator[str]:
-    """Yield the settings that a schedule can change in place."""
     for key, value in values.items():
         items = value if isinstance(value, tuple) else (value,)
         if key not in MEMBERS and any(isinstance(item, Tensor | list | dict) for item in items):

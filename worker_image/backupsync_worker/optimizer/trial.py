@@ -140,7 +140,6 @@ class _Trial:
     """Runs the same steps with a copy of the program's optimizer, and with rebuilt ones."""
 
     def __init__(self, optimizer: Optimizer, description: OptimizerDescription, side: int) -> None:
-        """`side` limits each dimension of the tensors."""
         self._optimizer = optimizer
         self._description = description
         self._changing: list[str] = []
@@ -244,7 +243,6 @@ class _Trial:
         return self._outcome(parameters, [original] * len(parameters))
 
     def _copy_for(self, parameters: Sequence[Tensor]) -> Optimizer:
-        """Return a deep copy of the program's optimizer, with `parameters` in place of the model's."""
         optimizer = self._optimizer
         result = object.__new__(type(optimizer))
         built = self._build(parameters, range(len(parameters)))
@@ -264,7 +262,6 @@ class _Trial:
     def _run_rebuilt(
         self, pieces: Sequence[Sequence[int]], steps: Sequence[Gradients], *, resumes: bool = False
     ) -> list[Any]:
-        """Run `steps` with one optimizer for each of `pieces`, which are lists of positions."""
         parameters = self._parameters()
         optimizers = [self._build(parameters, piece) for piece in pieces]
         for number, gradients in enumerate(steps):
@@ -285,7 +282,6 @@ class _Trial:
     def _resumed(
         self, parameters: Sequence[Tensor], piece: Sequence[int], old: CombinedOptimizer
     ) -> CombinedOptimizer:
-        """Return a new optimizer with what a checkpoint keeps of the `old` one."""
         new = self._build(parameters, piece)
         for tensor, state in old.state.items():
             new.state[tensor] = nested_state(_saved(state))

@@ -140,7 +140,6 @@ def _child_pids() -> Iterator[int]:
 
 
 def _close_descriptors_on_exec() -> None:
-    """Mark all descriptors except the standard streams as close-on-exec."""
     for entry in os.listdir("/proc/self/fd"):  # noqa: PTH208 -- names only
         if int(entry) >= _STANDARD_STREAMS:
             with contextlib.suppress(OSError):

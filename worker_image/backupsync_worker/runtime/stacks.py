@@ -40,8 +40,7 @@ class HandledException(NamedTuple):
 class Stack(NamedTuple):
     """A copy of a thread's stack, which keeps none of the thread's variables alive."""
 
-    frames: list[Frame]
-    """The stack's frames, the innermost last."""
+    frames: list[Frame]  # the innermost last
     exception: HandledException | None = None
 
 

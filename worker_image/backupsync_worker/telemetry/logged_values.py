@@ -27,7 +27,6 @@ class ProcessLog(NamedTuple):
     last_sent: int
     """The ticket of the last gradient that was sent, or -1. Only the sending process knows it."""
     before_push: list[WeightedValues]
-    """What each micro-batch of this gradient logged before its `push()`."""
     after_push: dict[int, list[WeightedValues]]
     """What earlier gradients logged too late to be sent with them, by ticket. The ticket shows whether that
     gradient was sent, since a worker with several processes may still abandon a complete one."""

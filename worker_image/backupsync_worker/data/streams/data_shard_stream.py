@@ -128,7 +128,6 @@ class DataShardStream:
         submit: Callable[[Any], "Future[Any]"],
         link: JobLink,
     ) -> None:
-        """Start at `position` in `own`. `submit` sends a request to `readers`, wherever they run."""
         self._dataset = dataset
         self._fingerprint = fingerprint(dataset)
         self._readers = readers
@@ -191,7 +190,6 @@ class DataShardStream:
             self._try_state(self._reads.batches[assign.ticket], self._reads.trial)
 
     def _without_state(self, reads: DataShardReads) -> list[DataShard]:
-        """Return the data shards that the worker must start partway through without a saved `state_dict`."""
         is_replay = reads.held is None
         if not self._uses_state or is_replay or self._readers.opener is None:
             return []

@@ -95,7 +95,6 @@ def _count_files(stream: Any) -> int:
 
 
 def _counts(streams: list[Any]) -> set[int]:
-    """Return the counts of the calls of `skip` and `take` that a split by files would divide."""
     steps = (step for stream in streams for step in _steps_of(stream))
     return {step.n for step in steps if getattr(step, "split_when_sharding", False) and step.n}
 
@@ -125,8 +124,6 @@ def _steps(last: Any) -> Iterator[Any]:
 
 
 class _SourcesInTurn(ThreadPoolExecutor):
-    """Reads a source in the caller's thread, and runs any other task as usual."""
-
     def submit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> "Future[Any]":
         if getattr(function, "__name__", "") != "fetch_next_sample":
             return super().submit(function, *arguments, **keywords)

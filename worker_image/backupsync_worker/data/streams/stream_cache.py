@@ -31,8 +31,7 @@ class StreamExamples(list[Any]):
     """A mini-batch's examples from an iterable dataset, with their epoch, which only its reader knows."""
 
     epoch = 0
-    samples: tuple[StreamSample, ...] = ()
-    """The hashes of the reader's recent mini-batches, for the worker's data checks."""
+    samples: tuple[StreamSample, ...] = ()  # of the reader's recent mini-batches
 
     def copied(self) -> "StreamExamples":
         """Return copies of the examples, for a `collate` that may modify them."""

@@ -36,8 +36,7 @@ class StreamBatching(Struct, frozen=True):
     batch_size: int
     unit: int
     """An epoch's last mini-batch is cut to a multiple of this: `batchSize` with `dropLast`, and else 1."""
-    rank: int | None
-    """The `rank` of the data shard that is read; None if every worker reads the whole stream."""
+    rank: int | None  # of the data shard; None for the whole stream
     shards: int
     freezes_epoch: bool = False
     """Whether `set_epoch` always gets 0, as another epoch would change which examples the stream has."""
@@ -69,7 +68,6 @@ class Cursor:
         self._threads = HuggingFaceThreads(dataset)
         self._iterator: Iterator[Any] | None = None
         self._augmenting: list[tuple[Any, str]] = []
-        """A data shard's seeded generators for augmentation, each with the key of its numbers."""
         self._stream = ("stream",) if batching.rank is None else ("stream", batching.rank)
 
     @property

@@ -96,7 +96,6 @@ def open_stream(
 
 
 def _own_data_shard(dataset: Any, rank: int, total: int) -> Any:
-    """Return this worker's data shard, or None if every worker reads the whole stream."""
     if (split := hugging_face.node_split(dataset)) is not None:
         return dataset if split.world_size > 1 else None
     if not has_shard_method(dataset):
@@ -131,8 +130,6 @@ def _wrong_split(dataset: Any, rank: int, total: int) -> Remark | None:
 
 
 class _Settings(NamedTuple):
-    """What a stream's attributes are, apart from its random generators."""
-
     attributes: dict[str, Any]
     digest: bytes
 

@@ -72,7 +72,6 @@ class StreamProgress:
         self._is_catching_up = False
         self._awaits_start = True
         self.has_unusable_state = False
-        """Whether saving or restoring the stream's state has failed, so that it is no longer used."""
 
     def compare_start(self, saved: StreamStart) -> StartComparison | None:
         """Compare the stream's first examples with those before; None if that was a data shard."""

@@ -57,8 +57,7 @@ class Report(NamedTuple):
 
     position: int
     snapshot: Snapshot | None  # the newest
-    problem: UnusableStateError | None
-    """Why the reader has stopped using snapshots, if it has since its last report."""
+    problem: UnusableStateError | None  # why snapshots are no longer used
     was_exact: bool | None
     """Whether the stream continued with its original examples after a restore; None without one."""
     cannot_restart: bool = False
@@ -66,8 +65,7 @@ class Report(NamedTuple):
     start: bytes | None = None
     """The hashes of the stream's first examples, as in the message `StreamStart`, if there are news."""
     start_extent: StartExtent = "growing"
-    is_recording: bool = False
-    """Whether a later report may have more of them."""
+    is_recording: bool = False  # a later report may have more of them
 
 
 class StreamReader:
@@ -180,7 +178,6 @@ class StreamReader:
         return "unsure" if again is None or is_other_start(own[: len(saved)], again) else "other"
 
     def _record_start(self, count: int) -> None:
-        """Read on until `count` examples are hashed, unless the reader has left the stream's start behind."""
         for number in range(self._start.next_number, count):
             if self._start.is_complete or self._start.count >= count or self._position > number:
                 return

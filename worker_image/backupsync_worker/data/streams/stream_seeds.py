@@ -116,7 +116,6 @@ class StreamSeeds:
 
     def __init__(self) -> None:
         self.states: RandomStates = {}
-        """The states of the global generators that the stream has seeded, after the last read."""
 
     @contextmanager
     def reading(self, seed: Callable[[], None], *, ignores_seeds: bool = False) -> Iterator[None]:

@@ -38,8 +38,7 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     epoch_start: int
     number: int
     state: bytes
-    read_seconds: float
-    """How long it took to read the stream from the start of the epoch up to this snapshot."""
+    read_seconds: float  # from the start of the epoch
     end: int = 0
     """The first mini-batch that a restored stream can deliver. Those before it only check the restore."""
     digest: bytes = b""

@@ -47,8 +47,6 @@ _recent_epochs: Final[MutableMapping[object, list["_Epoch"]]] = WeakIdKeyDiction
 
 @dataclass
 class _Batch:
-    """One rank's part of a global batch (all ranks' examples for one step), sized by the rank's speed."""
-
     size: int
     weight: float | None
     """The batch's size over the mean size in all ranks; None if torch's store has failed."""
@@ -71,13 +69,11 @@ class _Epoch:
     number: int
     """How many epochs were trained before this one. The number identifies the epoch in all ranks."""
     skipped: int  # by `skip_first_batches`
-    order: str = ""
-    """Identifies the epoch's order of examples among the ranks; empty until a batch is drawn."""
+    order: str = ""  # its name, once a batch is drawn
     first_indices: list[int] | None = None
     """The first global batch, by which a repeated order is noticed; None unless the sampler shuffles."""
     trained_batches: int = 0
-    drawn: deque[_Batch] = field(default_factory=deque)
-    """The batches that the sampler has drawn, and the loader has not delivered yet."""
+    drawn: deque[_Batch] = field(default_factory=deque)  # and not delivered yet
     in_step: bool = True
     """Whether the script trains on the batch that it fetched last. If not, the batches are not timed."""
 
@@ -304,8 +300,6 @@ class BalancedLoader:
 
 
 class _Batches:
-    """A batch sampler that yields this rank's part of all ranks' examples for a step, sized by its speed."""
-
     next_epoch: tuple[Balancer, _Epoch]
 
     def __init__(self, original: BatchSampler) -> None:

@@ -36,10 +36,8 @@ class TrainedBatch(NamedTuple):
     """The iterations that ended between fetching this batch and the next. There is usually one, but none in
     the middle of gradient accumulation, and two if a GAN trains both its models on the batch."""
     loading: float
-    """The seconds that a loader process took to load the batch, divided by the number of loader processes."""
     key: str
     order: str
-    """Identifies the order of examples in the batch's epoch, for comparing it among the ranks."""
 
 
 class _Timing(NamedTuple):
@@ -49,10 +47,7 @@ class _Timing(NamedTuple):
 
 
 class Balancer:
-    """Measures this rank's time per batch of a dataset, and agrees with the other ranks on batch sizes.
-
-    Raises BackupSyncError if the ranks have passed different `max_batch_size` or `multiple_of`.
-    """
+    """Chooses the batch sizes for one dataset. Raises BackupSyncError if the ranks' `limits` differ."""
 
     def __init__(self, reporter: Reporter, examples: int, limits: Limits, rank: int, ranks: int) -> None:
         self.reporter = reporter
@@ -74,7 +69,6 @@ class Balancer:
         """The batches of each step whose time is not yet in the store. The last is still being trained."""
         self._reported: deque[_Timing] = deque(maxlen=_REPORTED)
         self._keys: deque[str] = deque()
-        """In rank 0, the keys of recent batch sizes in the store, so that old ones can be deleted."""
         self._seen = dict.fromkeys(self._ranks, 0)
         """In rank 0, the number of each rank's latest step time that the batch sizes follow from."""
         self._workers: dict[int, Worker] = {}
@@ -184,7 +178,6 @@ class Balancer:
             self._store.set(f"times/{self._rank}", json.dumps(list(self._reported)))
 
     def _decide(self) -> None:
-        """In rank 0, publish new batch sizes once every rank has reported several step times."""
         keys = [f"times/{rank}" for rank in self._ranks]
         if not self._store.check(keys):
             return

@@ -101,7 +101,6 @@ class Receiver(Role):
         return peers, [worker for worker in silent if worker not in peers]  # one may have come back
 
     def _accept(self, listener: socket.socket) -> dict[int, Peer]:
-        """Return the next connection by its worker, or nothing if no worker connects soon."""
         try:
             connection, address = listener.accept()
         except (TimeoutError, ConnectionError):

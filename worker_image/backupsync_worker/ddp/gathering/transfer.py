@@ -125,7 +125,6 @@ def _chunks(source: BufferedIOBase, size: int) -> Iterator[bytes]:
 
 
 def _log_names(worker: int, names: dict[str, str]) -> None:
-    """Log the result of a copy. `names` maps the name of each file in `worker` to that on the volume."""
     _log.info("the volume has the %s of worker %d", format_count(len(names), "file"), worker)
     if renamed := [name for name, stored in names.items() if stored != name]:
         _log.warning(

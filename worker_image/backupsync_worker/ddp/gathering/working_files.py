@@ -28,8 +28,7 @@ class Entry(Struct, frozen=True):
     size: int = 0
     sha256: str = ""
     is_executable: bool = False
-    link_target: str = ""
-    """The name of what a link leads to; empty for a file."""
+    link_target: str = ""  # empty for a file
 
     def __post_init__(self) -> None:
         for name in (self.name, self.link_target or self.name):
@@ -41,8 +40,7 @@ class Offer(Struct):
     """All that a worker's script has written."""
 
     entries: list[Entry]
-    problems: list[str]
-    """The errors of the files and directories that could not be read."""
+    problems: list[str]  # the errors of what could not be read
 
 
 class _Version(NamedTuple):

@@ -79,8 +79,7 @@ class Agent(LocalElasticAgent):
         self._has_processes = False
         self._stop_time: float | None = None
         self._stop_signal = signal.SIGTERM
-        self._was_told_to_stop = False
-        """Whether this worker itself was told to stop; False if it only stops with the other workers."""
+        self._was_told_to_stop = False  # and does not only stop with the other workers
         self._script_saves = bool(spec.program.saves_on_sigterm)
         grace_seconds = spec.run_policy.suspend_grace_seconds
         self._step_seconds = step_wait_seconds(grace_seconds, saves_on_sigterm=self._script_saves)
@@ -158,7 +157,6 @@ class Agent(LocalElasticAgent):
             time.sleep(POLL_SECONDS)
 
     def _stop(self, pids: dict[int, int], agreement: StopAgreement) -> None:
-        """Wait for the ranks to exit, and signal those that do not reach the agreed step in time."""
         number = agreement.signal or self._stop_signal
         agreement.signal = number
         deadline = time.monotonic() + self._step_seconds

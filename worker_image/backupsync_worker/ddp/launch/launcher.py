@@ -93,7 +93,6 @@ def _gpu_problem_in_child(spec: JobSpec, launch: WorkerLaunch) -> str:
 
 
 def _missing_program(program: ProgramSpec, directory: Path) -> str:
-    """Return an error if the script or the module's top-level package does not exist; else ""."""
     if program.script is not None:
         path = directory / program.script
         return "" if is_file(path) else f"spec.program.script = {program.script!r}: there is no file {path}"

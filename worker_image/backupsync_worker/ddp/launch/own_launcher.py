@@ -155,7 +155,6 @@ def _default_processes_per_worker(world: int, backups: int) -> int:
 
 
 def _ranks_per_slurm_node(world: int) -> int:
-    """Return `world` if Slurm did not start the ranks, or its nodes have different numbers of them."""
     if "," in os.environ.get("SLURM_TASKS_PER_NODE", ""):  # as in "4(x2),3"
         return world
     nodes = int(os.environ.get("SLURM_NNODES", "1"))
@@ -198,8 +197,7 @@ class _OwnRank(Rank):
         self.options = options
         self.is_passive = is_passive
         self._aggregator: subprocess.Popen[bytes] | None = None
-        self._has_ddp_aggregator = False
-        """Whether the ranks have begun to start the full aggregator, in place of a monitoring one."""
+        self._has_ddp_aggregator = False  # the full one, in place of one that only observes
         self._was_used = False
         self._pid: int | None = os.getpid()
         """The process that must run `exit`: this one, or a forked child that trains. None once it has run."""
@@ -213,7 +211,6 @@ class _OwnRank(Rank):
         self._search_lock = threading.Lock()
         self._search_over = threading.Event()
         self._is_announced = False
-        """Whether rank 0 has told the others that it is starting a monitoring-only aggregator."""
         self._was_observed = False
         node = os.environ.get(NODE_VARIABLE) or socket.gethostname()
         super().__init__(backups=options.backup_workers, node=node, trusts_data=options.trusts_data)

@@ -116,7 +116,6 @@ def _describe(error: BaseException) -> tuple[str, str]:
 
 
 def _with_traceback(cause: str, error: BaseException) -> tuple[str, str]:
-    """Return one line that starts with `cause`, and the traceback, without library frames if it is long."""
     report = traceback.TracebackException.from_exception(error)
     text = _MARKERS.sub("", "".join(report.format()))
     frames = [(file, int(line)) for file, line in _FRAME.findall(text)]

@@ -60,8 +60,7 @@ def launch_of_attempt(launch: WorkerLaunch, start: wire.StartRanks) -> WorkerLau
 class _Link:
     def __init__(self, launch: WorkerLaunch, spec: JobSpec) -> None:
         self.command: wire.Command | None = None
-        self.silence = SilenceTimer()
-        """The time since the aggregator's latest command, so that the pod can end if it is gone."""
+        self.silence = SilenceTimer()  # since the latest command
         self.connection = Connection()
         self.connection.on_command = self._take
         self.connection.start(worker_credentials(launch, spec, wire.SupervisorProof))
@@ -190,7 +189,6 @@ class Supervisor:
             os._exit(code)
 
     def _await_agent(self, link: _Link, files: RankFiles) -> int:
-        """Carry out the aggregator's commands until the torchrun agent exits; return its exit code."""
         kill_at: float | None = None
         requested_stop: wire.StopAfterStep | None = None
         while (code := self._reap()) is None:
@@ -213,7 +211,6 @@ class Supervisor:
         return code
 
     def _reap(self) -> int | None:
-        """Reap all exited children; return the torchrun agent's exit code if it is among them, else None."""
         while True:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if not pid:
@@ -224,7 +221,6 @@ class Supervisor:
                 return 128 - code if code < 0 else code
 
     def _await_next_attempt(self, link: _Link) -> WorkerLaunch | None:
-        """Return the launch with which to start the ranks, or None if the pod has to end."""
         link.silence.reset()
         while not self._is_terminated:
             if conflict := link.connection.version_conflict:

@@ -29,8 +29,7 @@ class Collective(NamedTuple):
 
     name: str
     group: str
-    number: int | None
-    """The collective's number in its process group; None for a send or a receive."""
+    number: int | None  # in its process group; None for a send or a receive
 
 
 class Recording(NamedTuple):
@@ -177,7 +176,6 @@ def _started_by_backend() -> dict[str, int]:
 
 
 def _readers() -> dict[str, Callable[..., bytes]]:
-    """Return torch's function that dumps the flight recorder of each backend, by the backend's name."""
     c10d = sys.modules["torch._C._distributed_c10d"]
     functions = {"nccl": "_dump_nccl_trace", _GLOO: "_dump_fr_trace"}
     readers = {backend: getattr(c10d, name) for backend, name in functions.items() if hasattr(c10d, name)}

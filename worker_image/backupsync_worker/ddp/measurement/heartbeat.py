@@ -91,7 +91,6 @@ class RankMonitor:
         gpu_phase: Callable[[], str] = lambda: "",
     ) -> None:
         self.progressed = time.monotonic()
-        """The `time.monotonic()` of the rank's latest progress."""
         self._node = node[:253]
         self._host = host
         self._warn = warn
@@ -223,7 +222,6 @@ def _is_ours(frame: Frame) -> bool:
 
 
 def _line_of(frames: list[Frame]) -> str:
-    """Return the innermost line of the user's code, or else outside BackupSync, or else ""."""
     if line := user_line(frames):
         return line
     others = [frame for frame in frames if not _is_ours(frame) and not frame.file.startswith("<")]
@@ -235,7 +233,6 @@ def _line_of(frames: list[Frame]) -> str:
 
 
 def _thread_that_delays_exit() -> Stack | None:
-    """Return a non-daemon thread that still runs the user's code after the main thread has ended."""
     if threading.main_thread().is_alive():
         return None
     stacks = read_stacks()

@@ -29,8 +29,7 @@ class Progress:
         """Whether the rank has waited in DDP's `join()`, and so may rightly have lower counts."""
         self._batches = 0
         self._backward_passes = 0
-        self._training_data: int | None = None
-        """The `id()` of the dataset that was read last before a backward pass."""
+        self._training_data: int | None = None  # the `id()` of what was read last before backward
         self._read_last: int | None = None
         self._other_batches: Counter[int] = Counter()
         """The batches of other datasets since the last backward pass, which may be for an evaluation."""
@@ -64,13 +63,11 @@ class HostTimes:
         self._phase: HostPhase = "other"
         self._phase_began = time.monotonic()
         self._in_passes = 0.0
-        """The training thread's seconds in forward and backward since the last pass was reported."""
         self._lines: Counter[tuple[str, str]] = Counter()
         """How often the stack was found at each phase and line of the script, in the current pass."""
         self._compiled_graphs = 0
         self.in_loader = False
-        self.after_model = False
-        """Whether the model's `forward` has returned in the current pass."""
+        self.after_model = False  # its `forward` has returned in this pass
         self.out_of_data = False
         """Whether a loader of training data has run out of batches since the last forward pass."""
         self.fetched_at = -math.inf

@@ -32,7 +32,6 @@ class LoaderHooks:
         balances: Callable[[], bool],
     ) -> None:
         self._balances = balances
-        """Says whether the script already uses `balance()`, so that it need not be recommended."""
         self._reporter = reporter
         self._host = reporter.host
         self._steps = steps

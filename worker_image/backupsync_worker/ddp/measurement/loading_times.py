@@ -21,8 +21,6 @@ class Loading(NamedTuple):
 
 @dataclass
 class _Reading:
-    """The loading time and the batches of one dataset since the last backward pass was reported."""
-
     seconds: float = 0.0
     loader_start: float = 0.0
     worker_start: float = 0.0
@@ -36,10 +34,8 @@ class LoadingTimes:
     def __init__(self) -> None:
         self._readings: dict[int, _Reading] = {}
         self._read_last = 0
-        self._read_in: dict[int, int] = {}
-        """The last iteration in which each dataset was read."""
-        self._trained_in = -RECENT - 1
-        """The last iteration that read training data."""
+        self._read_in: dict[int, int] = {}  # each dataset's last iteration
+        self._trained_in = -RECENT - 1  # the last iteration with training data
         self._starting: dict[int, int] = {}
         """For each loader without a batch so far, the new processes whose start may delay that batch."""
         self._running_seconds = 0.0

@@ -28,8 +28,6 @@ _CLOSE_SECONDS: Final = 10.0
 
 
 class _End(NamedTuple):
-    """A CUDA event that marks the end of a timed phase, with the phases to which the time is added."""
-
     event: Any
     phases: list[Phase]
     then: Callable[[], None] | None = None

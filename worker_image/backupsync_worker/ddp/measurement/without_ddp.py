@@ -73,7 +73,6 @@ class StepObserver:
         self._return_hook = ExitStack()
         self._device = torch.device("cpu")
         self._active = False
-        """Whether iterations are being timed, as they are from the first backward pass until `stop`."""
         self._stopped = False
         self._has_optimizer = False
         """Whether the script has an optimizer whose steps can be seen, and so end the iterations."""
@@ -81,8 +80,7 @@ class StepObserver:
         self._compiled = False
         self._stepped_in_compiled_code = False
         self._loss: Tensor | None = None
-        self._collectives: int | None = None
-        """How many collectives the rank had started before the iteration's first backward pass."""
+        self._collectives: int | None = None  # before the iteration's first backward pass
         self._passes = 0
         self._fetches = 0
         """The batches fetched since a forward pass without a backward pass. Several show an evaluation."""
@@ -253,7 +251,6 @@ class StepObserver:
         self._reporter.before_forward(self._device, "")
 
     def _end(self) -> None:
-        """Report the iteration, unless it still lacks a backward pass or communication with other ranks."""
         if not self._passes:
             return
         had_collective = self._collectives is None or self._collectives != count_collectives()

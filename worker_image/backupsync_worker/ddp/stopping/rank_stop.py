@@ -26,10 +26,8 @@ HOLD_SECONDS: Final = 5.0
 class Activity(NamedTuple):
     """Whether a DDP rank trains and makes progress, at the time when it is asked to stop."""
 
-    trains: bool
-    """Whether the rank has ever loaded data or trained."""
-    is_idle: bool
-    """Whether the rank has made no progress lately, as in a hang or a long evaluation."""
+    trains: bool  # it has ever loaded data or trained
+    is_idle: bool  # as in a hang or a long evaluation
 
 
 def has_handler(number: signal.Signals) -> bool:
@@ -44,8 +42,7 @@ class RankStop:
         self._files = files
         self._rank = rank
         self._lock = threading.Lock()
-        self._completed = 0
-        """The iterations that were complete at the end of the last step."""
+        self._completed = 0  # iterations, at the end of the last step
         self._proposed: tuple[int, int] | None = None
         """The number of the request that this rank has answered, and the iteration that it proposed."""
 

@@ -143,7 +143,6 @@ class StopAgreement:
         return [self._files.proposal(rank, self.number) for rank in self._ranks]
 
     def _propose_verdict(self) -> None:
-        """Write the signal's number, or that the stop is called off, if this agent can tell which."""
         command = self._optional_stop
         if self.signal is not None:
             verdict = str(int(self.signal))
@@ -191,7 +190,6 @@ class StopAgreement:
                 raise _AbandonedError
 
     def _withdraw(self) -> None:
-        """If this worker's ranks have ended, say so in torch's store, so that no agent waits for them."""
         if self._has_failed:
             self._store.set(FAILED_KEY, "1")
             if self._worker == 0:

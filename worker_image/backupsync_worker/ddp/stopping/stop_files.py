@@ -26,8 +26,7 @@ class Request(msgspec.Struct, frozen=True):
     """An agent's request to its ranks to stop after a common step."""
 
     signal: Signals
-    number: int = 0
-    """The sequence number of the stop request: how many were withdrawn before it."""
+    number: int = 0  # how many were withdrawn before it
     is_confirmed: bool = True
 
 

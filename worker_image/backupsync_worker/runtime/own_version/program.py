@@ -57,8 +57,7 @@ class Program(msgspec.Struct, frozen=True):
 
     copies: str
     directory: str
-    script: str | None
-    """The absolute path of the script, or None if the job runs `module`."""
+    script: str | None  # absolute; None if the job runs `module`
     module: str | None
     working_directory: str
 
