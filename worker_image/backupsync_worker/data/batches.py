@@ -223,7 +223,7 @@ class Batches:
         stream, self._read, self.stream, uses_state, self._wrong_split = open_stream(
             self._dataset, create_reader, self._submit, link, own, reading, is_other_dataset=is_other_dataset
         )
-        data_shard = own if self.reads_own_data_shard else None
+        data_shard = own if isinstance(self.stream, DataShardStream) else None
         self._source = self._source._replace(stream=stream, data_shard=data_shard, uses_state=uses_state)
         self._seeds = hash_changing_seeds(stream)  # before a read advances its generators
 
@@ -255,11 +255,6 @@ class Batches:
         if self.length is None:
             return None
         return -(-self._used_examples(self.length) // self._batch_size)
-
-    @property
-    def reads_own_data_shard(self) -> bool:
-        """Whether the data is a sharded stream, of which this worker reads only a part."""
-        return isinstance(self.stream, DataShardStream)
 
     @property
     def mobility(self) -> Mobility | None:

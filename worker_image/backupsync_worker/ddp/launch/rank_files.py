@@ -37,6 +37,7 @@ class RankFiles:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.launch = directory / "launch.json"
+        self.termination_message = directory / "termination-message"
         self.stop = StopFiles(directory)
 
     def crash_output(self, rank: int) -> Path:

@@ -13,7 +13,6 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 from types import FrameType
 from typing import Final, NoReturn
 
@@ -161,7 +160,7 @@ class Supervisor:
             return self._await_next_attempt(link)
 
     def _start_agent(self, launch: WorkerLaunch, files: RankFiles) -> None:
-        _message_file(files).touch()
+        files.termination_message.touch()
         sys.stdout.flush()
         sys.stderr.flush()
         signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
@@ -180,7 +179,7 @@ class Supervisor:
                 signal.signal(number, lambda *_: os._exit(Exit.RESTART))
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
             setproctitle(f"backupsync agent {launch.job} {launch.rank}")
-            os.environ[termination_message.VARIABLE] = str(_message_file(files))
+            os.environ[termination_message.VARIABLE] = str(files.termination_message)
             code = self._run_attempt(launch, files)
             sys.stdout.flush()
         except BaseException:
@@ -247,13 +246,9 @@ class Supervisor:
             self._state = structs.replace(self._state, exit_code=None, message="")
 
 
-def _message_file(files: RankFiles) -> Path:
-    return files.directory / "termination-message"
-
-
 def _read_message(files: RankFiles) -> str:
     with suppress(OSError):  # the directory is removed if the agent is killed
-        return _message_file(files).read_text(encoding="utf-8", errors="replace")
+        return files.termination_message.read_text(encoding="utf-8", errors="replace")
     return ""
 
 
