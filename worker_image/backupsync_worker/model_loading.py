@@ -15,15 +15,8 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
+from backupsync.checkpoints import layout
 from backupsync.checkpoints.extraction import extract_models
-from backupsync.checkpoints.layout import (
-    AVERAGED,
-    DOCUMENT,
-    INITIAL,
-    ITERATION_KEY,
-    MODEL,
-    is_checkpoint_file,
-)
 from backupsync.checkpoints.model_metadata import SEED_KEY, frozen_digests_in
 from backupsync.checkpoints.resume_iteration import CheckpointListing
 from backupsync.checkpoints.state_dict_keys import KeyTranslator, source_field
@@ -90,7 +83,7 @@ def load_model(
     file = Path(weights)
     if is_dir(file):
         file = _choose_checkpoint(file, iteration)
-        tensors, metadata = _read_checkpoint(file, iteration, AVERAGED if averaged else MODEL)
+        tensors, metadata = _read_checkpoint(file, iteration, layout.AVERAGED if averaged else layout.MODEL)
     elif iteration is not None or averaged:
         raise CheckpointError(
             f"{weights}: is not a directory, but `iteration` and `averaged` choose among checkpoints; name "
@@ -119,7 +112,7 @@ def _read_spec(manifest: Path, settings: Mapping[str, Any]) -> JobSpec:
         remedy = "that script saves its own model, so load it as you would without BackupSync"
     else:
         remedy = (
-            f"build the model as the script does, and load {MODEL} with safetensors' `load_file` and "
+            f"build the model as the script does, and load {layout.MODEL} with safetensors' `load_file` and "
             "`load_state_dict`"
         )
     raise BackupSyncError(
@@ -130,14 +123,14 @@ def _read_spec(manifest: Path, settings: Mapping[str, Any]) -> JobSpec:
 
 def _choose_checkpoint(directory: Path, iteration: int | None) -> Path:
     names = names_in(directory)
-    if DOCUMENT in names:
+    if layout.DOCUMENT in names:
         return directory
     listing = CheckpointListing.of_folders(names)
     if iteration is not None:
         return directory / listing.folder_of(listing.choose(iteration, directory))
     kept = f"pass one of {listing.others()} as `iteration`, or " if listing.current else ""
     raise CheckpointError(
-        f"{directory}: is not a file or a checkpoint; {kept}name a model file such as {MODEL}, which "
+        f"{directory}: is not a file or a checkpoint; {kept}name a model file such as {layout.MODEL}, which "
         "`backupsync get-model` fetches"
     )
 
@@ -151,10 +144,10 @@ def _read_checkpoint(
             tensors, metadata = _read_file(Path(scratch, name))
     except (CheckpointError, OSError) as error:
         raise CheckpointError(f"{folder}: cannot be loaded: {error}") from error
-    if iteration is not None and metadata[ITERATION_KEY] != str(iteration):
+    if iteration is not None and metadata[layout.ITERATION_KEY] != str(iteration):
         raise CheckpointError(
-            f"{folder}: is the checkpoint of iteration {metadata[ITERATION_KEY]}, not {iteration}; name the "
-            "directory that contains it, or omit `iteration`"
+            f"{folder}: is the checkpoint of iteration {metadata[layout.ITERATION_KEY]}, not "
+            f"{iteration}; name the directory that contains it, or omit `iteration`"
         )
     return tensors, metadata
 
@@ -162,10 +155,10 @@ def _read_checkpoint(
 def _read_file(file: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
     if not is_file(file):
         raise CheckpointError(
-            f"{file}: is not a file; name a model file such as {MODEL}, which a job writes into "
+            f"{file}: is not a file; name a model file such as {layout.MODEL}, which a job writes into "
             "spec.checkpoint.path, and which `backupsync get-model` fetches"
         )
-    if is_checkpoint_file(file.name):
+    if layout.is_checkpoint_file(file.name):
         raise CheckpointError(
             f"{file}: is the training state of a checkpoint, and not a model file; name the checkpoint's "
             f"directory, {file.parent}, or a file from `backupsync get-model`"
@@ -293,15 +286,15 @@ def _load_starting_weights(model: nn.Module, spec: JobSpec, file: Path) -> None:
         return
     source = spec.checkpoint.from_
     named = spec.training.init_from or (source.path if source and not source.claim else None)
-    candidates = [file.with_name(INITIAL)]
+    candidates = [file.with_name(layout.INITIAL)]
     if named is not None and named.endswith(".safetensors"):
         candidates.append(Path(named).expanduser())
     found = next(filter(is_file, candidates), None)
     if found is None:
         raise CheckpointError(
             f"{file}: lacks the frozen parameters, which the job may have taken from {field}, and there is "
-            f"no {' or '.join(map(str, candidates))}; copy {INITIAL} from the job's checkpoint directory "
-            "next to it"
+            f"no {' or '.join(map(str, candidates))}; copy {layout.INITIAL} from the job's checkpoint "
+            "directory next to it"
         )
     tensors, metadata = _read_file(found)
     module_versions = json.loads(metadata["backupsync"])["metadata"] if "backupsync" in metadata else "{}"

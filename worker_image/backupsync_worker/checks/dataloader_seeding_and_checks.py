@@ -20,13 +20,7 @@ from backupsync.protocol.wire.messages import OwnBatches, OwnExamples
 from backupsync.reasons import Notice
 from backupsync.runtime.patches import Patch
 from backupsync.spec import JobSpec
-from backupsync_worker.checks.batch_hashes import (
-    BatchFingerprints,
-    are_only_indices,
-    example_hashes,
-    field_hashes,
-    fields_of,
-)
+from backupsync_worker.checks import batch_hashes
 from backupsync_worker.checks.loader_passes import (
     DrawnExamples,
     FirstPass,
@@ -90,7 +84,7 @@ class DataLoaderCheck:
         self._first_iteration: int | None = None
         self._divided_loaders: set[int] = set()
         """The loaders of whose data the program may keep only its rank's part."""
-        self._fingerprints = BatchFingerprints(
+        self._fingerprints = batch_hashes.BatchFingerprints(
             lambda digest, is_proof: send(OwnBatches(process, digest, is_proof))
         )
         self._first_pass = FirstPass(process, spec.aggregation.total * self._processes, send)
@@ -110,19 +104,19 @@ class DataLoaderCheck:
         examples = None
         if self._is_compared and not self._was_handed_out and len(self._drawn) < _MAX_HASHED_PER_PUSH:
             if not self._fingerprints.is_done:
-                hashes = field_hashes(list(fields_of(batch)))
+                hashes = batch_hashes.field_hashes(list(batch_hashes.fields_of(batch)))
             if indices and not self._first_pass.is_done:
                 examples = self._describe(source, batch, indices)
         size = source.batch_size or (len(indices) if indices else None)
         self._drawn.append(_Draw(source, size, hashes, examples))
 
     def _describe(self, source: LoaderPass, batch: Any, indices: list[int]) -> DrawnExamples:
-        fields = list(fields_of(batch))
+        fields = list(batch_hashes.fields_of(batch))
         is_undivided = source.in_order or source.shuffles_all
         may_have_own_data = self.knows_rank and is_undivided and source.dataset is not self.attached_dataset
-        if may_have_own_data and are_only_indices(fields, indices):
+        if may_have_own_data and batch_hashes.are_only_indices(fields, indices):
             fields = [None]  # the program may look them up in the data of its rank
-        return DrawnExamples(indices, *example_hashes(fields, len(indices)))
+        return DrawnExamples(indices, *batch_hashes.example_hashes(fields, len(indices)))
 
     def pushed(self, iteration: int, loss: Tensor | None, *, handed_out: bool) -> None:
         """Check what was read for a `session.push()`, unless it was `handed_out` by `session.batch()`."""

@@ -14,9 +14,7 @@ from backupsync.runtime.cgroup import free_memory_bytes
 from backupsync.spec.training import LoaderSpec
 from backupsync_worker.data.collate import Collated, Collator, is_default_extended
 from backupsync_worker.data.loader_pool import LoaderPool, UnpicklableResult
-from backupsync_worker.data.readers import (
-    MapReader,
-)
+from backupsync_worker.data.readers import MapReader
 from backupsync_worker.tensors.device import pinned
 
 _MEMORY_PER_PREFETCHED: Final = 4

@@ -8,16 +8,8 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 from torch import Tensor
+from torch.utils import data
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils.data import (
-    BatchSampler,
-    Dataset,
-    DistributedSampler,
-    IterableDataset,
-    RandomSampler,
-    SubsetRandomSampler,
-    WeightedRandomSampler,
-)
 from torch.utils.weak import WeakIdKeyDictionary
 
 from backupsync_worker.ddp.balancing.global_batches import iterates_as, restored_random_state, world_size
@@ -42,25 +34,25 @@ class Sampling(NamedTuple):
 
 def sampling_of(dataset: object, index_sampler: object, *, may_try: bool) -> Sampling:
     """Describe the epoch that a loader begins now. `may_try` allows a trial of an unknown sampler."""
-    if isinstance(dataset, IterableDataset):
+    if isinstance(dataset, data.IterableDataset):
         return Sampling(f"the training data is a stream ({type(dataset).__name__}), which has no sampler")
     *wrappers, sampler = _layers(index_sampler)
     shards = _classes(_ACCELERATE, "BatchSamplerShard")
-    if isinstance(sampler, DistributedSampler):
+    if isinstance(sampler, data.DistributedSampler):
         sampling = _distributed(sampler, may_try=may_try)
     elif any(iterates_as(layer, *shards) and layer.num_processes == world_size() for layer in wrappers):
         sampling = _divided_by_accelerate(sampler, dataset)
     else:
         return _flawed(sampler, "is not known to shuffle one dataset across the ranks")
     for layer in wrappers:
-        if not iterates_as(layer, BatchSampler, *shards, *_classes(_ACCELERATE, "SkipBatchSampler")):
+        if not iterates_as(layer, data.BatchSampler, *shards, *_classes(_ACCELERATE, "SkipBatchSampler")):
             return sampling._replace(flaw=_flawed(layer, "chooses the batches in its own way").flaw)
     return sampling
 
 
 def _layers(sampler: object) -> list[Any]:
     layers = [sampler]
-    while not isinstance(layers[-1], DistributedSampler):
+    while not isinstance(layers[-1], data.DistributedSampler):
         attributes = getattr(layers[-1], "__dict__", {})
         inner = attributes.get("batch_sampler", attributes.get("sampler"))
         if inner is None or any(inner is layer for layer in layers):
@@ -76,7 +68,7 @@ def _distributed(sampler: Any, *, may_try: bool) -> Sampling:
     if not getattr(sampler, "shuffle", True):
         return sampling._replace(flaw=_flawed(sampler, "has shuffle = False").flaw)
     sampling = sampling._replace(order=(getattr(sampler, "seed", 0), sampler.epoch))
-    if iterates_as(sampler, DistributedSampler, *_classes(_LIGHTNING, "DistributedSamplerWrapper")):
+    if iterates_as(sampler, data.DistributedSampler, *_classes(_LIGHTNING, "DistributedSamplerWrapper")):
         return sampling
     if may_try and sampler not in _tried:
         _tried[sampler] = _draws_at_random(sampler)
@@ -88,7 +80,7 @@ def _distributed(sampler: Any, *, may_try: bool) -> Sampling:
 def _divided_by_accelerate(sampler: Any, dataset: Any) -> Sampling:
     if iterates_as(sampler, *_classes(_ACCELERATE, "SeedableRandomSampler")):
         return Sampling(size=len(dataset), order=(sampler.initial_seed, sampler.epoch))
-    if not iterates_as(sampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler):
+    if not iterates_as(sampler, data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler):
         return _flawed(sampler, "does not draw the examples in a purely random order")
     if sampler.generator is None:
         return Sampling(size=len(dataset))
@@ -133,7 +125,7 @@ def _datasets_of(sampler: Any) -> Iterator[Any]:
     for value in vars(sampler).values():
         held = list(value.values()) if isinstance(value, dict) else value
         held = held if isinstance(held, list | tuple) else [held]
-        yield from (item for item in held if isinstance(item, Dataset))
+        yield from (item for item in held if isinstance(item, data.Dataset))
 
 
 def _draw_next_epoch(sampler: Any) -> set[int]:

@@ -5,16 +5,8 @@ from typing import Any
 
 from backupsync import reasons
 from backupsync.analysis.data_comparison import DataComparison
+from backupsync.protocol.wire import messages
 from backupsync.protocol.wire.frames import Buffer
-from backupsync.protocol.wire.messages import (
-    Abandoned,
-    Assign,
-    DataFingerprint,
-    Exhausted,
-    FromWorker,
-    OwnBatches,
-    OwnExamples,
-)
 from backupsync.protocol.wire.schema import Schema
 from backupsync.protocol.zmq_client import ConnectionLost
 from backupsync.reasons import Notice
@@ -49,11 +41,11 @@ class FollowerMembership(Membership):
         """Queue a warning for the worker's process 0, which reports it to the aggregator."""
         self._group.message.notices.append((reason, fact, remedy))
 
-    def send(self, message: FromWorker, payload: Buffer | None = None) -> None:  # noqa: ARG002
+    def send(self, message: messages.FromWorker, payload: Buffer | None = None) -> None:  # noqa: ARG002
         """Queue for the leader what it does not learn from all-gathers, and drop other messages."""
-        if isinstance(message, Abandoned | Exhausted):
+        if isinstance(message, messages.Abandoned | messages.Exhausted):
             self._group.message.returned = message
-        elif isinstance(message, OwnBatches | OwnExamples):
+        elif isinstance(message, messages.OwnBatches | messages.OwnExamples):
             self._group.message.own_data.append(message)
 
     def check_stop(self) -> None:
@@ -100,7 +92,7 @@ class FollowerLoop(WorkerLoop):
     def _on_reading(self) -> None:
         self._group.send("reading")
 
-    def _send_fingerprint(self, message: DataFingerprint) -> None:
+    def _send_fingerprint(self, message: messages.DataFingerprint) -> None:
         self._group.message.fingerprints.append(message)
 
     def _load_published(self, published: PublishedParameters) -> None:
@@ -146,7 +138,7 @@ class LeaderLoop(WorkerLoop):
             self._group.broadcast(Instruction(self.exit_code, self._result))
         return task
 
-    def _begin(self, assign: Assign) -> GradientTask | None:
+    def _begin(self, assign: messages.Assign) -> GradientTask | None:
         self._group.broadcast(
             Instruction(assign, self._publish(assign.iteration), tuple(self._member.unapplied))
         )
@@ -159,15 +151,15 @@ class LeaderLoop(WorkerLoop):
             self._group.wait_until_idle()
         return task
 
-    def _send_fingerprint(self, message: DataFingerprint) -> None:
+    def _send_fingerprint(self, message: messages.DataFingerprint) -> None:
         super()._send_fingerprint(message)
         self._compare_data(0, message)
 
-    def _forward(self, message: OwnBatches | OwnExamples) -> None:
+    def _forward(self, message: messages.OwnBatches | messages.OwnExamples) -> None:
         with suppress(ConnectionLost):  # sending the gradient notices that
             self._member.send(message)
 
-    def _compare_data(self, process: int, message: DataFingerprint) -> None:
+    def _compare_data(self, process: int, message: messages.DataFingerprint) -> None:
         remark = self._data_comparison.add(f"process {process} of worker {self._launch.rank}", message)
         if remark is not None and remark.reason not in self._data_warnings:
             self._data_warnings.add(remark.reason)

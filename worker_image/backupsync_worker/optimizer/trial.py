@@ -20,14 +20,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from backupsync.errors import ProgramError
+from backupsync.optim import plain_values
 from backupsync.optim.described import CombinedOptimizer, build_described, construct, is_elementwise
-from backupsync.optim.plain_values import (
-    NotPlainError,
-    flat_state,
-    from_plain_settings,
-    nested_state,
-    to_plain,
-)
 from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync_worker.optimizer.description import MEMBERS, USE_ANOTHER, refusal
 from backupsync_worker.tensors.model_layout import DTYPE_NAMES
@@ -101,7 +95,8 @@ def _tensors_of(optimizer: Optimizer | CombinedOptimizer) -> list[Tensor]:
 def _check_unchanged(optimizer: Optimizer, description: OptimizerDescription) -> None:
     """Refuse an optimizer that was changed after its construction. A few steps may not show the effect."""
     groups = [
-        from_plain_settings(described.settings) | {"params": list(map(_without_values, group["params"]))}
+        plain_values.from_plain_settings(described.settings)
+        | {"params": list(map(_without_values, group["params"]))}
         for described, group in zip(description.groups, optimizer.param_groups, strict=True)
     ]
     try:
@@ -131,8 +126,8 @@ def _without_values(tensor: Tensor) -> Tensor:
 
 def _differ(first: Any, second: Any) -> bool:
     """Whether two values are known to differ, which needs both to be plain."""
-    with suppress(NotPlainError, RuntimeError):  # a meta tensor has no value
-        return bool(to_plain(first) != to_plain(second))
+    with suppress(plain_values.NotPlainError, RuntimeError):  # a meta tensor has no value
+        return bool(plain_values.to_plain(first) != plain_values.to_plain(second))
     return False
 
 
@@ -284,10 +279,14 @@ class _Trial:
     ) -> CombinedOptimizer:
         new = self._build(parameters, piece)
         for tensor, state in old.state.items():
-            new.state[tensor] = nested_state(_saved(state))
+            new.state[tensor] = plain_values.nested_state(_saved(state))
         for group, old_group in zip(new.param_groups, old.param_groups, strict=True):
             if group["params"]:
-                group.update(nested_state(_saved({k: v for k, v in old_group.items() if k not in MEMBERS})))
+                group.update(
+                    plain_values.nested_state(
+                        _saved({k: v for k, v in old_group.items() if k not in MEMBERS})
+                    )
+                )
         return new
 
     def _set_rates(self, optimizer: Optimizer | CombinedOptimizer) -> None:
@@ -305,12 +304,14 @@ class _Trial:
                 own = [value for name in self._changing for value in attributes.get(name, [])]
                 for group in filter(itemgetter("params"), owner.param_groups):
                     values = {key: group[key] for key in sorted(group) if key not in _NO_STATE}
-                    shared |= dict.fromkeys(group["params"], (*own, *flat_state(values).values()))
+                    shared |= dict.fromkeys(
+                        group["params"], (*own, *plain_values.flat_state(values).values())
+                    )
             for parameter, owner in zip(parameters, owners, strict=True):
-                state = flat_state(owner.state.get(parameter, {})).values()
+                state = plain_values.flat_state(owner.state.get(parameter, {})).values()
                 self._check_storable(state)
                 outcome += [*shared[parameter], *state]
-        except NotPlainError as error:
+        except plain_values.NotPlainError as error:
             fact = f"its state holds a {type(error.value).__name__}, which a checkpoint cannot keep"
             raise refusal(self._optimizer, fact, _KEEP_STATE) from None
         return outcome
@@ -335,7 +336,7 @@ def _running_its_code() -> Iterator[None]:
 
 
 def _saved(state: Mapping[str, Any]) -> dict[str, Any]:
-    flat = flat_state(state)
+    flat = plain_values.flat_state(state)
     return {
         key: value.detach().clone() if isinstance(value, Tensor) else value for key, value in flat.items()
     }
@@ -349,7 +350,7 @@ def _attributes(optimizer: Optimizer) -> dict[str, list[Any]]:
     for name, value in values.items():
         contents = list(value) if isinstance(value, deque) else value
         if not _has_parameter(contents):
-            with suppress(NotPlainError):
+            with suppress(plain_values.NotPlainError):
                 attributes[name] = list(_saved({name: contents}).values())
     return attributes
 

@@ -11,23 +11,20 @@ from typing import Any, Final, NamedTuple
 from msgspec import UNSET, DecodeError, UnsetType, msgpack
 
 from backupsync import reasons
-from backupsync.protocol.wire.messages import (
-    Assign,
-    CatchingUp,
-    DataShard,
-    DataShardBatchRead,
-    DataShardRestored,
-    Ending,
-    StreamStart,
-    StreamState,
-)
+from backupsync.protocol.wire import messages
 from backupsync_worker.data.streams import stream_reader
 from backupsync_worker.data.streams.stream_cursor import StreamBatching
 from backupsync_worker.data.streams.stream_reader import Report, Request, StartComparison, StreamReader
 from backupsync_worker.data.streams.stream_restore import InexactRestoreError
 from backupsync_worker.data.streams.stream_snapshots import Snapshot, UnusableStateError
 
-StreamMessage = CatchingUp | DataShardBatchRead | DataShardRestored | StreamStart | StreamState
+StreamMessage = (
+    messages.CatchingUp
+    | messages.DataShardBatchRead
+    | messages.DataShardRestored
+    | messages.StreamStart
+    | messages.StreamState
+)
 
 _INEXACT_DATA_SHARD: Final = (
     reasons.SHARE_TAKEN_OVER,
@@ -73,7 +70,7 @@ class StreamProgress:
         self._awaits_start = True
         self.has_unusable_state = False
 
-    def compare_start(self, saved: StreamStart) -> StartComparison | None:
+    def compare_start(self, saved: messages.StreamStart) -> StartComparison | None:
         """Compare the stream's first examples with those before; None if that was a data shard."""
         if (saved.shard is None) != (self._batching.rank is None):
             return None
@@ -81,7 +78,7 @@ class StreamProgress:
         result: StartComparison = self._submit(compare).result()
         return result
 
-    def continue_from(self, assign: Assign) -> None:
+    def continue_from(self, assign: messages.Assign) -> None:
         """Give the stream's reader the saved state that came with the aggregator's assignment, if any."""
         self.give(assign.stream_state)
 
@@ -126,7 +123,7 @@ class StreamProgress:
         deadline = time.monotonic() + _SEEK_FACTOR * snapshot.read_seconds
         while not has_returned.wait(stream_reader.PROGRESS_SECONDS) and time.monotonic() < deadline:
             self._link.progress()
-            self._link.send(CatchingUp(min(snapshot.number, number), number))
+            self._link.send(messages.CatchingUp(min(snapshot.number, number), number))
 
     def not_reached(self, number: int) -> None:
         """Report the position, from when the stream is far behind `number` until it has caught up."""
@@ -134,7 +131,7 @@ class StreamProgress:
         self._take(report)
         if self._is_catching_up or number - report.position > BEHIND_ITERATIONS * self._link.workers:
             self._is_catching_up = True
-            self._link.send(CatchingUp(min(report.position, number), number))
+            self._link.send(messages.CatchingUp(min(report.position, number), number))
 
     def reached(self, ticket: int) -> None:  # noqa: ARG002 -- a sharded stream needs it
         """Send the aggregator any new snapshot or hashes of the stream. It never blocks."""
@@ -147,7 +144,7 @@ class StreamProgress:
             self._take(self._report.result())
             self._report = None
 
-    def ended(self) -> Ending:
+    def ended(self) -> messages.Ending:
         """Return why the stream has no further mini-batch, and pass on what its reader has yet to report."""
         report = self._submit(StreamReader.report).result()
         self._take(report)
@@ -155,16 +152,16 @@ class StreamProgress:
 
     def _take(self, report: Report) -> None:
         index = self._batching.rank
-        data_shard = None if index is None else DataShard(index, self._batching.shards)
+        data_shard = None if index is None else messages.DataShard(index, self._batching.shards)
         self._awaits_start = report.is_recording
         if report.start is not None:
-            self._link.send(StreamStart(report.start, data_shard, report.start_extent))
+            self._link.send(messages.StreamStart(report.start, data_shard, report.start_extent))
         if report.snapshot is not None:
             self._link.send(
-                StreamState(report.snapshot.end, msgpack.encode(report.snapshot), index is not None)
+                messages.StreamState(report.snapshot.end, msgpack.encode(report.snapshot), index is not None)
             )
         if report.was_exact is not None and data_shard is not None:
-            self._link.send(DataShardRestored(data_shard, report.was_exact))
+            self._link.send(messages.DataShardRestored(data_shard, report.was_exact))
         if report.was_exact is False:
             self._link.notice(*_INEXACT_DATA_SHARD)
         if report.problem is not None:

@@ -18,15 +18,10 @@ from typing import Any, Final, Literal, NamedTuple
 from backupsync.protocol.wire.messages import StartExtent
 from backupsync.protocol.wire.stream_start import DIGEST_BYTES, is_other_start
 from backupsync.spec.training import PREFETCH_FACTOR
+from backupsync_worker.data.streams import stream_restore
 from backupsync_worker.data.streams.hugging_face import epoch_changes_examples
 from backupsync_worker.data.streams.stream_cache import BatchCache, StreamExamples
 from backupsync_worker.data.streams.stream_cursor import Cursor, StreamBatching
-from backupsync_worker.data.streams.stream_restore import (
-    begin_next_pass,
-    copy_of_stream,
-    restore,
-    starts_where_it_stopped,
-)
 from backupsync_worker.data.streams.stream_sampler import StreamSampler
 from backupsync_worker.data.streams.stream_snapshots import (
     Snapshot,
@@ -109,7 +104,7 @@ class StreamReader:
         )
         self.uses_state = saves_state and has_state(dataset)
         self._dataset = dataset
-        self._has_one_position = starts_where_it_stopped(dataset)
+        self._has_one_position = stream_restore.starts_where_it_stopped(dataset)
         self._is_unread = True
         self._first_state: Any = None
         """The `state_dict` that rewinds a stream whose new iterators continue where the last one stopped."""
@@ -157,7 +152,9 @@ class StreamReader:
         count = len(saved) // DIGEST_BYTES
         unread = None
         with suppress(Exception):  # copying can raise anything
-            unread = copy_of_stream(self._dataset)  # first, as a read may advance its generator or its epoch
+            unread = stream_restore.copy_of_stream(
+                self._dataset
+            )  # first, as a read may advance its generator or its epoch
         read_copy = partial(start_of_copy, unread, self.batching, self.micro_batch_size, count)
         start = self._start
         # A restore needs the stream unread. Otherwise a copy is not read, as it may share its epoch.
@@ -261,7 +258,7 @@ class StreamReader:
             return None
         latest = max(usable, key=lambda snapshot: snapshot.number)
         try:
-            cursor, is_exact = restore(
+            cursor, is_exact = stream_restore.restore(
                 self._dataset, latest, self.micro_batch_size, must_be_exact=self.must_restore_exactly
             )
         except UnusableStateError as error:
@@ -283,7 +280,7 @@ class StreamReader:
         is_pass_empty = cursor.number == cursor.epoch_start
         try:
             if cursor.restored_state is not None and not cursor.is_in_pass:
-                examples = begin_next_pass(self._dataset, cursor)
+                examples = stream_restore.begin_next_pass(self._dataset, cursor)
             else:
                 examples = self._read_with_snapshots(cursor)
         except UnusableStateError as error:

@@ -20,11 +20,7 @@ from backupsync.analysis.balancing import GUIDE, Limits
 from backupsync.errors import BackupSyncError
 from backupsync.reasons import Remark
 from backupsync_worker.ddp.balancing.balancer import Balancer, TrainedBatch
-from backupsync_worker.ddp.balancing.global_batches import (
-    checked_batch_sampler,
-    global_order,
-    shuffles,
-)
+from backupsync_worker.ddp.balancing.global_batches import checked_batch_sampler, global_order, shuffles
 from backupsync_worker.ddp.start import Rank
 
 _BLOCK: Final = 4

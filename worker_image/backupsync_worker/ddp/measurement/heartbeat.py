@@ -15,13 +15,7 @@ from backupsync import reasons
 from backupsync.protocol.silence import SilenceTimer
 from backupsync.protocol.wire.ddp_messages import IDLE_SECONDS, Heartbeat, Position
 from backupsync.reasons import Remark
-from backupsync_worker.ddp.measurement.flight_recorder import (
-    FlightRecorder,
-    Recording,
-    created_groups,
-    finished_on_gpus,
-    started_collectives,
-)
+from backupsync_worker.ddp.measurement import flight_recorder
 from backupsync_worker.ddp.measurement.host_times import HostTimes
 from backupsync_worker.runtime.stacks import Frame, HandledException, Stack, printable, read_stacks, user_line
 
@@ -100,7 +94,7 @@ class RankMonitor:
         self._operations = 0
         self._finished_on_gpus: list[object] | None = None
         """What the GPUs had finished at the last check; None until the host has been idle for a while."""
-        self._recorder = FlightRecorder()
+        self._recorder = flight_recorder.FlightRecorder()
         self._stillness = Stillness()
         self._created_groups = 0
         self._frames: list[Frame] = []
@@ -129,7 +123,7 @@ class RankMonitor:
             return Heartbeat(self._node, self._progress, self._last_position)
         counts = self._host.progress.counts()
         # destroy_process_group resets torch's number, although the rank has not created fewer groups.
-        self._created_groups = created_groups() or self._created_groups
+        self._created_groups = flight_recorder.created_groups() or self._created_groups
         counts = structs.replace(counts, process_groups=self._created_groups)
         return Heartbeat(self._node, self._progress, self._last_position, counts)
 
@@ -143,7 +137,7 @@ class RankMonitor:
         if recording.disabled:
             self._warn(_NO_RECORDER)
         if self._is_working() and not called:  # it may have started a collective whose result it needs later
-            recording = Recording([])
+            recording = flight_recorder.Recording([])
         position = position_of(stack.frames)
         position = structs.replace(
             position,
@@ -178,7 +172,7 @@ class RankMonitor:
 
     def _poll_host_progress(self) -> bool:
         # torch's sequence numbers also count the collectives of DDP and of compiled code, which no hook sees.
-        started = started_collectives()
+        started = flight_recorder.started_collectives()
         operations = self._host.progress.operations
         has_started = any(count > self._started.get(group, -1) for group, count in started.items())
         has_finished = operations != self._operations
@@ -193,7 +187,7 @@ class RankMonitor:
         if not self.is_idle():
             return False
         before = self._finished_on_gpus
-        self._finished_on_gpus = finished_on_gpus()
+        self._finished_on_gpus = flight_recorder.finished_on_gpus()
         return before not in (None, self._finished_on_gpus)
 
     def _training_stack(self) -> Stack:

@@ -6,12 +6,7 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from torch.utils.data import IterableDataset
-from torch.utils.data.dataloader import (
-    _BaseDataLoaderIter,
-    _MultiProcessingDataLoaderIter,
-    _SingleProcessDataLoaderIter,
-)
+from torch.utils.data import IterableDataset, dataloader
 
 from backupsync.runtime.patches import Function
 from backupsync_worker.ddp.balancing.global_batches import has_usable_sampler
@@ -37,7 +32,7 @@ class LoaderHooks:
         self._steps = steps
         self._training_data = training_data
         self._unseen_backward = unseen_backward
-        self._can_balance: WeakKeyDictionary[_BaseDataLoaderIter, bool] = WeakKeyDictionary()
+        self._can_balance: WeakKeyDictionary[dataloader._BaseDataLoaderIter, bool] = WeakKeyDictionary()
         self._workers_started_at: float | None = None
 
     def start(self, original: Function, loader: Any) -> Any:
@@ -111,7 +106,10 @@ class LoaderHooks:
 
 def can_balance(iterator: Any) -> bool:
     """Whether to recommend `backupsync.ddp.balance` for this iterator's loader. It does not raise."""
-    if type(iterator) not in (_SingleProcessDataLoaderIter, _MultiProcessingDataLoaderIter):
+    if type(iterator) not in (
+        dataloader._SingleProcessDataLoaderIter,
+        dataloader._MultiProcessingDataLoaderIter,
+    ):
         return False  # a loader of another library, which `balance` refuses
     with suppress(AttributeError, TypeError):  # a sampler of another library
         return has_usable_sampler(iterator._index_sampler)
