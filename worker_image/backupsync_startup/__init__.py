@@ -9,10 +9,7 @@ import sys
 
 
 def install() -> None:
-    """If `BACKUPSYNC_OBSERVE` is set, arrange to measure the script's training once torch is imported.
-
-    In a child that multiprocessing starts for a DDP job's rank, arrange to run the job's version of the code.
-    """
+    """Arrange the observation, and the job's version of the code in a child process of a DDP job's rank."""
     if "BACKUPSYNC_OWN_VERSION" in os.environ and _is_multiprocessing_child():
         from backupsync_worker.runtime.own_version.program import start_in_child  # noqa: PLC0415
 

@@ -87,11 +87,7 @@ def _observe(torch: "ModuleType") -> None:
 
 
 def _warn_if_it_becomes_a_rank(torch: "ModuleType") -> None:
-    """Warn that BackupSync is not measuring the script, if this process turns out to train as rank 0.
-
-    That happens if the script starts its own ranks, as with `spawn`. The check waits for the first optimizer
-    step in a process group, because the script may call `backupsync.ddp.enable()` until then.
-    """
+    """Warn only at the first step in a process group, as the script may call `enable()` until then."""
     register = getattr(sys.modules.get("torch.optim.optimizer"), "register_optimizer_step_post_hook", None)
     is_compiling = getattr(getattr(torch, "compiler", None), "is_compiling", None)
     is_on = os.environ.get(OBSERVE_VARIABLE, "").lower() in ("1", "true")

@@ -35,10 +35,7 @@ def report_thread_errors(succeeded: Callable[[], bool]) -> None:
 
 
 def finish_background_work(training_threads: Collection[threading.Thread]) -> None:
-    """Wait for executors, threads and `atexit` functions, as the interpreter would at exit.
-
-    `training_threads` already ran during the training loop, and are given up on if they are blocked.
-    """
+    """Wait for executors, threads and `atexit` functions, except for blocked `training_threads`."""
     for shut_down in getattr(threading, "_threading_atexits", ()):  # concurrent.futures; each one blocks
         threading.Thread(target=shut_down, daemon=True).start()
     if blocked := _join_threads(training_threads):
@@ -52,7 +49,6 @@ def finish_background_work(training_threads: Collection[threading.Thread]) -> No
 
 
 def _join_threads(training_threads: Collection[threading.Thread]) -> list[threading.Thread]:
-    """Join the non-daemon threads, but give up on blocked `training_threads`, and return those."""
     blocked_for = 0.0
     main = threading.current_thread()
     while True:

@@ -29,7 +29,6 @@ PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 """The Python versions that the user's image may have: those for which the init container brings wheels."""
 MINIMUM_TORCH = (2, 6)
 REQUIREMENTS_VARIABLE = "BACKUPSYNC_REQUIREMENTS"
-"""The environment variable that holds `spec.program.requirements` as a JSON list."""
 UNSUITABLE_IMAGE = 78
 """It equals `Exit.CONFIGURATION`, which fails the job without a retry."""
 INSTALLATION_FAILED = 70
@@ -131,10 +130,7 @@ def _complete_environment(programs: Path, packages: Path) -> None:
 
 
 def _create_virtual_environment(directory: Path) -> Path:
-    """Create a venv that falls back on the image's packages, and return its site-packages directory.
-
-    `--system-site-packages` would miss the packages of an image that uses a virtual environment itself.
-    """
+    """Return a new venv's site-packages. `--system-site-packages` would miss those of an image's venv."""
     import venv  # noqa: PLC0415  some images with an unsupported Python lack it
 
     venv.create(directory, clear=True, symlinks=True)
@@ -162,7 +158,6 @@ def _install_backupsync(here: Path, packages: Path, dependencies: str) -> None:
 
 
 def _install_requirements(here: Path, packages: Path, requirements: list[str], torch: str) -> None:
-    """Install the program's requirements without replacing torch or breaking the worker, or exit."""
     _say(f"installing {hide_secrets(', '.join(requirements))}")
     environment = {name: value for name, value in os.environ.items() if name not in _PIP_DESTINATIONS}
     environment.update(
@@ -226,10 +221,7 @@ def constraint_files(pip: list[str]) -> list[str]:
 
 
 def constraints_in(files: Iterable[str], parents: tuple[Path, ...] = ()) -> Iterator[str]:
-    """Yield the lines of pip constraint files, and of the files that they include, without comments.
-
-    A file that cannot be read here, such as a URL, yields a `-c` line for pip.
-    """
+    """Yield the lines of constraint files and their includes, or a `-c` line for one that cannot be read."""
     for file in files:
         name = unquote(urlsplit(file).path) if file.startswith("file:") else file
         path = (parents[-1].parent / name if parents else Path(name)).absolute()

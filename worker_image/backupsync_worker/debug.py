@@ -24,10 +24,7 @@ from backupsync_worker.tensors.device_selection import set_up_device
 
 
 def train(launch: WorkerLaunch, between_steps: Callable[[], None]) -> int | Exception:
-    """Run the worker, and return its exit code, or the exception that ended it without our frames.
-
-    The training thread calls `between_steps` between steps, to show the progress.
-    """
+    """Run the worker, and return its exit code, or the exception that ended it without our frames."""
     if DEBUGGING.active:
         return ProgramError("--debug: a process can train only once; quit the debugger and start it again")
     DEBUGGING.active = True

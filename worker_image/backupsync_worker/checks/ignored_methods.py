@@ -190,7 +190,6 @@ class _MethodCheck:
             yield from counterparts.of_optimizer(optimizer, first_rates(optimizer))
 
     def doubtful_methods(self) -> Iterator[tuple[str, str]]:
-        """Yield the methods that may be left unused on purpose, each with its replacement."""
         for name in self._collators():
             if not self._is_used("collate_fn", in_training=True):
                 yield name, _COLLATE

@@ -97,10 +97,7 @@ class LoaderPool:
         return self._threads.submit(lambda: self._run(_Read([task])).load())
 
     def submit_whole(self, ticket: Any, tasks: Sequence[Any], *, is_urgent: bool) -> "list[Future[Any]]":
-        """Start to read and collate a mini-batch. The last of the futures has the collated result.
-
-        The tasks are divided among the processes if the mini-batch `is_urgent`, which takes more copies.
-        """
+        """Read and collate a mini-batch, in several processes if `is_urgent`. The last future has it."""
         if not is_urgent or len(tasks) == 1 or len(self._children) == 1:
             return [self._threads.submit(lambda: self._run(_Read(tasks, ticket, finishes=True)).load())]
         reading = [self._threads.submit(self._run, _Read([task])) for task in tasks]
@@ -112,10 +109,7 @@ class LoaderPool:
         return [*reading, self._threads.submit(finish)]
 
     def renew(self, fetch: Fetch, finish: Finish | None = None) -> bool:
-        """Give the processes new functions with their next task. Return False if they pickle as the old ones.
-
-        Raises ProgramError if they cannot be pickled.
-        """
+        """Give the processes new functions, or return False if they pickle as before. Raises ProgramError."""
         shared_pickle = _pack(fetch, finish, self._shared_pickle)
         if shared_pickle.payload == self._shared_pickle.payload:
             return False
@@ -165,7 +159,6 @@ class _LoaderProcess:
         """What the process was last sent. It owns shared memory that the process may have yet to map."""
 
     def ask(self, task: _Read | _Finish, functions: SharedPickle) -> Pickled:
-        """Carry out a task in the loader process. Raises what it raised there, or LoaderDied."""
         try:
             if functions is not self._functions:
                 self._channel.send(Pickled.of(functions.payload))

@@ -71,10 +71,7 @@ def ignored_settings() -> Iterator[None]:
 
 
 def settings_for(*roots: Any) -> tuple[object, ...]:
-    """Return an object that, when a loader process unpickles it, gives that process the worker's settings.
-
-    These are the variables that the code of `roots` can read, the environment and torch's default dtype.
-    """
+    """Return an object whose unpickling gives a loader process the settings that `roots` may read."""
     code = _UsedCode(roots, includes_script=False)
     modules = [name for name in list(sys.modules) if name in code.modules]
     owners: list[ModuleType | type] = [

@@ -213,10 +213,7 @@ class ViewPickler(TensorPickler):
 
 
 def dump_with_views(value: Any, create_pickler: Callable[[], _Pickler]) -> _Pickler:
-    """Pickle `value`, and return the pickler that has the result.
-
-    What shares memory is known only at the end, so a value with such views is pickled a second time.
-    """
+    """Return a pickler that has dumped `value`. Views are known only at the end, and need a second dump."""
     first = create_pickler()
     first.dump(value)
     views = first.find_views()

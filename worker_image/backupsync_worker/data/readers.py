@@ -18,8 +18,7 @@ from backupsync_worker.tensors.generator_states import generator_state
 from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.seeding import fork_rng, seed_everything, seeded_read
 
-BLOCK: Final = 8
-"""The number of examples in a block."""
+BLOCK: Final = 8  # examples
 UNREADABLE_INDEX: Final = "backupsync_index"
 """The attribute of a dataset's exception that holds the index of the example that raised it."""
 

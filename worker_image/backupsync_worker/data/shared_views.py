@@ -13,8 +13,7 @@ from typing import Any, Final, NamedTuple, Self
 import numpy as np
 from torch import Tensor
 
-_MAX_ALIGNMENT_BYTES: Final = 16
-"""The alignment of the widest dtype, complex128."""
+_MAX_ALIGNMENT_BYTES: Final = 16  # that of the widest dtype, complex128
 
 
 class Layout(NamedTuple):

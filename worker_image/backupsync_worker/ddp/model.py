@@ -300,10 +300,7 @@ class Model:
             manager.set_to_running_backward()  # else it would record a new CUDA graph for each forward pass
 
     def after_backward(self, iteration: int, *, skipped: bool, has_backups: bool) -> bool:
-        """Count a pass that reached this model. If DDP has all-reduced, rescale the gradient and return True.
-
-        `iteration` and `has_backups` are what this rank knows of the job; the ranks exchange both.
-        """
+        """Count a pass. If DDP has all-reduced, exchange what this rank knows, rescale, and return True."""
         previous_versions = self._versions
         self._versions = self._current_versions()
         self.iteration = None

@@ -137,10 +137,7 @@ class PartialLoss(NamedTuple):
 
 
 class GradientCombiner:
-    """Combines the gradients and buffers of one worker's processes, as the aggregator does those of workers.
-
-    All processes must construct and call it together. Methods raise Abandon and ProgramError.
-    """
+    """Combines the gradients and buffers of a worker's processes, which all create and call it together."""
 
     def __init__(
         self, group: WorkerGroup, flat: FlatModel, notice: Notice, length: Callable[[], int | None]

@@ -28,10 +28,7 @@ class ProgramOptimizer:
     def __init__(
         self, returned: Any, model: nn.Module, *, has_schedule: bool = False, reads_lr_scale: bool = False
     ) -> None:
-        """Describe what the method has `returned`, or raise ProgramError if the job cannot use it.
-
-        `reads_lr_scale` says whether the code of the schedule or of an optimizer names that setting.
-        """
+        """`reads_lr_scale` says whether the program's code names that setting. Raises ProgramError."""
         self.returned = returned
         self.optimizers = optimizers_in(returned)
         names = parameter_names(model)

@@ -18,11 +18,7 @@ class LocalRank(NamedTuple):
         return (self.process,) if self.process else ()
 
     def share_of(self, parts: Sequence[T]) -> list[tuple[T, bool]]:
-        """Return this process's share of the micro-batches `parts`, each with whether it is real.
-
-        If they do not divide evenly among the processes, the first one is repeated as padding, marked False,
-        so that every process runs the same number of passes.
-        """
+        """Return this process's `parts`, each with whether it is real. Padding gives all as many passes."""
         places = (first + self.process for first in range(0, len(parts), self.processes))
         return [(parts[index], True) if index < len(parts) else (parts[0], False) for index in places]
 

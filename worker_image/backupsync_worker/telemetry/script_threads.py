@@ -42,11 +42,7 @@ class ScriptThreads:
         self._loads: tuple[ThreadLoad, ...] = ()
 
     def loads(self, training_thread: int | None = None) -> tuple[ThreadLoad, ...]:
-        """Return the share of a CPU and the current line of each active script thread, the busiest first.
-
-        Call this from the training loop's thread. If that thread is instead waiting for the caller, pass its
-        identifier as `training_thread`, so that it is not counted.
-        """
+        """Return the active script threads, the busiest first, without the caller and `training_thread`."""
         now = self._clock()
         elapsed = now - self._measured_at
         if elapsed < INTERVAL_SECONDS:

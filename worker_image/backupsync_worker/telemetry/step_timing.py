@@ -79,10 +79,7 @@ class Stopwatch:
 
 
 class RunQueue:
-    """Measures how long this process's threads waited for a CPU (field 2 of schedstat).
-
-    It is read twice per gradient, so the files stay open and new threads are found only once a second.
-    """
+    """Measures the threads' wait for a CPU. It is read twice per gradient, so its files stay open."""
 
     def __init__(self, tasks: str = "/proc/self/task") -> None:
         self._tasks = tasks

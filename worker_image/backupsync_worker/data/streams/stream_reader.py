@@ -31,8 +31,7 @@ from backupsync_worker.data.streams.stream_snapshots import (
 )
 from backupsync_worker.data.streams.stream_start import StartRecorder, start_of_copy
 
-ENDLESS: Final = sys.maxsize
-"""The number of passes in a job that does not count epochs."""
+ENDLESS: Final = sys.maxsize  # the passes of a job that does not count epochs
 PROGRESS_SECONDS: Final = 1.0
 """How long a reader reads towards a mini-batch before it returns, so that the worker can report progress."""
 _KEPT_SNAPSHOTS: Final = 8

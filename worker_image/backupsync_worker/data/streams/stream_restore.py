@@ -146,10 +146,7 @@ def _errors_of_stream() -> Iterator[None]:
 
 
 def copy_of_stream(dataset: Any, *, shares_kept_generators: bool = True) -> Any:
-    """Deep-copy a stream, but share its large arrays, any model, and the global random generators.
-
-    With `shares_kept_generators`, the program's own reseeded generators are shared too.
-    """
+    """Deep-copy a stream, but share its large arrays, any model, and global or all reseeded generators."""
     generators = KEPT_GENERATORS.reseeded() if shares_kept_generators else global_generators()
     shared = {id(generator): generator for generator in generators}
     seen = set(shared)

@@ -22,8 +22,7 @@ import torch
 
 from backupsync.runtime.patches import Patch
 
-RandomStates = dict[str, Any]
-"""The states of global generators, by the name of their module."""
+RandomStates = dict[str, Any]  # by the name of their module
 
 _PYTHON: Final = "random"
 _NUMPY: Final = "numpy.random"

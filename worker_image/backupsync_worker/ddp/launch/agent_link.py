@@ -59,10 +59,7 @@ def agent_connected(launch: WorkerLaunch, spec: JobSpec, directory: Path) -> Ite
 
 
 def offer_stack(directory: Path, rank: int) -> None:
-    """Let the torchrun agent read this rank's stack with a signal, even while the rank holds the GIL.
-
-    Call it in the rank. The signal goes to a thread of its own, so it interrupts none of the script's calls.
-    """
+    """In a rank, let the agent read its stack. The signal has its own thread, so it interrupts no call."""
     if sys.platform == "linux" and signal.getsignal(_SIGNAL) == signal.SIG_DFL:
         marker = directory / f"running-{rank}"
         marker.touch()

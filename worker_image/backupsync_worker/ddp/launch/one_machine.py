@@ -33,10 +33,7 @@ def present_one_node() -> None:
 
 
 def watch_claimed_ranks(launch: WorkerLaunch, warn: Callable[[Remark], None]) -> None:
-    """Patch torch to call `warn` if the script passes its LOCAL_RANK where its global rank is needed.
-
-    This covers `init_process_group`, and a `DistributedSampler` whose `num_replicas` is the world size.
-    """
+    """Call `warn` if the script gives `init_process_group` or a `DistributedSampler` its LOCAL_RANK."""
     names = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
     rank, local_rank, world, local_world = (int(os.environ[name]) for name in names)
     if rank == local_rank:

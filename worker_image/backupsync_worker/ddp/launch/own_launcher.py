@@ -220,7 +220,6 @@ class _OwnRank(Rank):
             self.check_rdma(f"node {node}")
 
     def activate(self, options: Options) -> None:
-        """Let a rank that was only monitored skip backward passes, as `backupsync.ddp.enable` asks."""
         self.options = options
         self.backups = options.backup_workers
         self.connection.has_backups = options.backup_workers > 0
@@ -369,10 +368,7 @@ class _OwnRank(Rank):
             )
 
     def _connect(self, ddp: Any) -> None:
-        """Start the aggregator in rank 0 and connect to it, once. All ranks must call this together.
-
-        Its port and key are broadcast through the process group, since anybody can read the store.
-        """
+        """In all ranks together, connect once. The key is broadcast, since anybody can read the store."""
         if self._has_ddp_aggregator:
             return
         import torch  # noqa: PLC0415 -- the script imports it first

@@ -8,11 +8,7 @@ from torch.distributed.elastic.rendezvous.static_tcp_rendezvous import StaticTCP
 
 
 class Rendezvous(StaticTCPRendezvous):
-    """torchrun's static rendezvous, with a fallback for a torch that was built without libuv.
-
-    Without libuv, rank 0 hosts a TCPStore for the script instead of sharing the torchrun agent's, because
-    clients of the agent's store ignore USE_LIBUV.
-    """
+    """Without libuv, rank 0 hosts the script's TCPStore, since clients of the agent's ignore USE_LIBUV."""
 
     _has_libuv = True
 

@@ -68,7 +68,6 @@ class _Link:
         self._reported_at = 0.0
 
     def report(self, state: wire.SupervisorState) -> None:
-        """Send the supervisor's state to the aggregator, if it has changed or a periodic report is due."""
         now = time.monotonic()
         self.silence.advance(now, longest_gap=_REPORT_SECONDS)
         if self.connection.is_open and (state != self._reported or now >= self._reported_at + self._interval):

@@ -106,10 +106,7 @@ def created_groups() -> int:
 
 
 def finished_on_gpus() -> list[object]:
-    """Return values that change when a GPU finishes a collective, which its host may have started long ago.
-
-    Gloo is left out, because it also counts a collective that has timed out.
-    """
+    """Return values that change when a GPU ends a collective. Gloo would also count one that timed out."""
     if not _groups():
         return []
     finished = []

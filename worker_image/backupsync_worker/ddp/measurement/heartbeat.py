@@ -48,10 +48,7 @@ _NO_RECORDER: Final = Remark(
 
 
 class Stillness:
-    """Measures for how long a rank has neither made progress nor reached a new line of its script.
-
-    A loop that polls or retries only repeats its lines, and so counts as stuck.
-    """
+    """Times how long a rank has made no progress and reached no new line. A polling loop counts as stuck."""
 
     def __init__(self) -> None:
         self._timer = SilenceTimer()

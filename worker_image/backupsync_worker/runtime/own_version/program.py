@@ -43,8 +43,7 @@ _DIGEST: Final = "digest"
 """For a file that the script opens itself. Its content cannot be restored, and may be a secret."""
 _OUTPUT: Final = "output"
 """Marks a file or directory that the job has written, and that may therefore change."""
-_TRAINED: Final = "trained"
-"""Marks that the job has completed a step."""
+_TRAINED: Final = "trained"  # marks that the job has completed a step
 _ARCHIVERS: Final = frozenset({"shutil", "tarfile", "zipfile", "wandb"})
 """The packages with which scripts save a copy of their project. An edit of a file that only they open, such
 as another experiment's configuration, must not fail the job."""
