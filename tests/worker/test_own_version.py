@@ -17,7 +17,7 @@ from pathlib import Path
 from backupsync.protocol.launch_config import WorkerLaunch
 from backupsync.runtime.import_path import prepend_import_path, resolve_links
 from backupsync.runtime.working_directory import enter_working_directory
-from backupsync_worker.runtime.own_version.program import OwnVersion, Program
+from backupsync_worker.runtime.own_version.program import OwnVersion, ProgramLocation
 
 directory, copies, work, upload = sys.argv[1:]
 common = dict(job="j", uid="u", manifest={}, key_file="", endpoint="", rank=0, attempt=1)
@@ -26,7 +26,7 @@ launch = WorkerLaunch(
 )
 directory = enter_working_directory(launch).program_directory
 script = Path("train.py").absolute()
-version = OwnVersion(Program(copies, directory, str(script), None, os.getcwd()), sys.exit)
+version = OwnVersion(ProgramLocation(copies, directory, str(script), None, os.getcwd()), sys.exit)
 version.start_rank(is_first=True)
 prepend_import_path(resolve_links(script).parent)
 __file__ = str(script)

@@ -34,7 +34,7 @@ _STREAM_CHANGED: Final = (
     "the program has changed its stream during training, but the loader process reads a copy from the start",
     "if the change matters, as for a replay buffer, set spec.training.loader.workers to 0",
 )
-_NUMBERS: Final = 2**62
+_NUMBER_LIMIT: Final = 2**62
 """Larger numbers wrap around in a message. With `minBatchSize`, a ticket may be nearly this large."""
 
 
@@ -86,7 +86,7 @@ class DataChecks:
             number * data_shards + index
         ) * source.local_rank.processes + source.local_rank.process
         if part.examples:  # otherwise it only pads the short mini-batch of several processes
-            self.hash_batch(epoch, number_in_job % _NUMBERS, part.data)
+            self.hash_batch(epoch, number_in_job % _NUMBER_LIMIT, part.data)
         if part.samples and data_shard == source.data_shard:  # a number does not say of which data shard
             self._report_samples(source, part.samples)
         self._check_stream_unchanged(source.stream, epoch)

@@ -251,7 +251,13 @@ def seed_loaders_per_process(
     identically. If a loader starts while no mini-batch is being computed (`between_tickets`), the global
     generators are also reseeded, because streams and samplers may use them.
     """
-    identity: tuple[Stream, ...] = ("loader", launch.rank, launch.attempt, launch.start, *local_rank.stream)
+    identity: tuple[Stream, ...] = (
+        "loader",
+        launch.rank,
+        launch.attempt,
+        launch.start,
+        *local_rank.seed_labels,
+    )
     numbers = itertools.count()
 
     def begin(loader: DataLoader[Any]) -> Any:

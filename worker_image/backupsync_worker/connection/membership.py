@@ -439,7 +439,7 @@ class Membership:
     def leave_loop(self) -> None:
         """Disconnect after success. The job awaits the script, without hang checks, and SIGTERM kills it."""
         self.outside_loop = True
-        self._stop.fatal = True
+        self._stop.kills_at_once = True
         self.close("the training loop has ended")
 
     def close(self, reason: str) -> None:

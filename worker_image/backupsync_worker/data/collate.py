@@ -63,7 +63,7 @@ class Collator:
         """Return the collate function, seeded for `ticket` unless it is torch's, which draws nothing."""
         if self.collate is None:
             return _default
-        return seeded_collate(self, copy_example, self.seed, "collate", ticket, *self.local_rank.stream)
+        return seeded_collate(self, copy_example, self.seed, "collate", ticket, *self.local_rank.seed_labels)
 
     def own_parts(self, examples: list[Any]) -> list[tuple[list[Any], int, int]]:
         """Split the examples of a mini-batch into micro-batches, and return this process's.

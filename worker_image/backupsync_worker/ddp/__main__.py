@@ -18,7 +18,7 @@ from backupsync_worker.ddp.launch.one_machine import explain_missing_gpu, presen
 from backupsync_worker.ddp.launch.rank_files import RankFiles
 from backupsync_worker.ddp.start import in_job, run_script
 from backupsync_worker.ddp.stopping.rank_stop import RankStop
-from backupsync_worker.runtime.own_version.program import OwnVersion, Program
+from backupsync_worker.runtime.own_version.program import OwnVersion, ProgramLocation
 from backupsync_worker.runtime.program_errors import trim_traceback
 
 
@@ -82,9 +82,9 @@ def _script_of(launch: WorkerLaunch) -> str | None:
     return script if Path(launch.program_directory).samefile(".") else str(path)
 
 
-def _program_of(launch: WorkerLaunch) -> Program:
+def _program_of(launch: WorkerLaunch) -> ProgramLocation:
     script = _script_of(launch)
-    return Program(
+    return ProgramLocation(
         copies=str(launch.program_copies),
         directory=str(Path(launch.program_directory)),
         script=script and os.path.normpath(Path(script).absolute()),

@@ -44,7 +44,7 @@ from backupsync_worker.ddp.separate_copies import SeparateCopyCheck
 from backupsync_worker.ddp.stopping.step_ends import StepEnds
 from backupsync_worker.ddp.training_data import TrainingData, Verdict
 
-_REINSPECT: Final = 20
+_REINSPECT_EVERY: Final = 20
 """Once in this many iterations, a graph that was found unsafe to skip is inspected again."""
 _COLLECTIVES: Final = (
     "allreduce",
@@ -114,8 +114,8 @@ class Hooks:
         self._on_plain_iteration = on_plain_iteration
         self.step_ends: StepEnds | None = None
         self.separate_copy: SeparateCopyCheck | None = None
-        self.used = False  # the script has run a DDP model
-        self.balances = False  # the script uses `balance()`, which rules out skipping
+        self.has_run_ddp_model = False
+        self.uses_balance = False  # which rules out skipping
         self._models: WeakKeyDictionary[DistributedDataParallel, Model] = WeakKeyDictionary()
         self.steps = StepObserver(reporter, on_plain_iteration)
         self._unseen_backward = UnseenBackwardObserver(
@@ -123,7 +123,7 @@ class Hooks:
         )
         self.training_data = TrainingData(reporter)
         self._loaders = LoaderHooks(
-            reporter, self.steps, self._unseen_backward, self.training_data, lambda: self.balances
+            reporter, self.steps, self._unseen_backward, self.training_data, lambda: self.uses_balance
         )
         self._in_backward = False
         self._observing = False
@@ -181,7 +181,7 @@ class Hooks:
 
     def _uninstall(self) -> None:
         """Give up under DDP's Python reducer, where the hooks would break torch.compile's graph."""
-        self.used = True
+        self.has_run_ddp_model = True
         self.separate_copy = None
         self.steps.stop()
         self._patches.close()
@@ -196,9 +196,9 @@ class Hooks:
             self.separate_copy.after_optimizer_step()
 
     def _pre_forward(self, original: Function, ddp: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if not self.used:
+        if not self.has_run_ddp_model:
             self._look_for_group(list(ddp.parameters()))
-        self.used = True
+        self.has_run_ddp_model = True
         self.steps.stop()
         self._unseen_backward.stop()
         self._gradient_watch.close()
@@ -225,7 +225,7 @@ class Hooks:
         Patch.DDP_STEPS.wrap(DataLoader, "__iter__", _uncompiled(self._loaders.start))
         Patch.DDP_STEPS.wrap(_MultiProcessingDataLoaderIter, "_reset", _uncompiled(self._loaders.reset))
         Patch.DDP_STEPS.add_hook(gc.callbacks.append, self.reporter.host.on_gc)
-        if self.used:
+        if self.has_run_ddp_model:
             return
         functional = sys.modules.get("torch.distributed._functional_collectives")  # DTensor uses them
         owner = getattr(functional, "AsyncCollectiveTensor", None)
@@ -332,7 +332,7 @@ class Hooks:
         if roots and not self._in_backward and threading.get_native_id() == self.reporter.thread:
             pending = {ddp: model for ddp, model in self._models.items() if model.pending}
         if not pending:
-            if self.used or is_nested:
+            if self.has_run_ddp_model or is_nested:
                 compute()
             else:
                 self._backward_without_ddp(roots, compute)
@@ -376,7 +376,7 @@ class Hooks:
             Patch.DDP_STEPS.wrap(torch.cuda.Stream, "wait_event", _uncompiled(self._wait_for_stream))
 
     def _wait_for_stream(self, original: Function, stream: Any, event: Any) -> Any:
-        if self.used or stream != self.reporter.stream:
+        if self.has_run_ddp_model or stream != self.reporter.stream:
             return original(stream, event)
         return self._collective(original, stream, event)
 
@@ -398,7 +398,7 @@ class Hooks:
             if problem := model.before_backward():
                 self._mark(model, problem)
         permitted = self.reporter.request_skip() and is_fair
-        if self.balances or not (permitted or self._needs_inspection(models)):
+        if self.uses_balance or not (permitted or self._needs_inspection(models)):
             self._run(roots, compute)
             return None
 
@@ -425,7 +425,7 @@ class Hooks:
         return model
 
     def _needs_inspection(self, models: list[Model]) -> bool:
-        is_due_again = self.reporter.iteration % _REINSPECT == 0
+        is_due_again = self.reporter.iteration % _REINSPECT_EVERY == 0
         for model in models:
             if model.inspections[model.synchronizes] < WARM_UP or (is_due_again and model.unsafe):
                 return True
@@ -500,8 +500,8 @@ class Hooks:
             loss,
             last=bool(reduced),
             skipped=bool(skipped),
-            skippable=data.is_fair and not (self.balances or is_unsafe),
-            data_flaw="" if self.balances else data.flaw,
+            skippable=data.is_fair and not (self.uses_balance or is_unsafe),
+            data_flaw="" if self.uses_balance else data.flaw,
             dataset_length=data.dataset_length,
             iteration=agreed_iteration,
         )
@@ -531,7 +531,7 @@ class Hooks:
 
     def _report(self, problem: Problem | None) -> None:
         """Warn that passes cannot be skipped, unless the script uses `balance()`, and so never skips."""
-        if not problem or (self.balances and self._models):
+        if not problem or (self.uses_balance and self._models):
             return
         line = problem.line or script_line()
         if self.reporter.connection.has_backups:

@@ -169,7 +169,7 @@ class Reporter:
         is_finished = not isinstance(result, torch.distributed.Work)
         if is_finished or self.stream is not None:
             self.has_waited |= is_finished
-            self.host.waited += time.monotonic() - began
+            self.host.waited_seconds += time.monotonic() - began
             if is_finished and phase in ("other", "forward") and self._wait_counts[phase] < _MAX_WAITS:
                 self._end_wait("other" if phase == "other" else "forward", script_line())
             else:

@@ -171,7 +171,9 @@ class Rank:
 
     def activity(self) -> Activity:
         """Return whether this rank has begun to load data or train, and whether it is idle now."""
-        has_trained = self.hooks is not None and (self.hooks.used or self.hooks.reporter.backward_passes > 0)
+        has_trained = self.hooks is not None and (
+            self.hooks.has_run_ddp_model or self.hooks.reporter.backward_passes > 0
+        )
         return Activity(trains=has_trained or self._host.fetched_at > 0, is_idle=self.monitor.is_idle())
 
     def check_rdma(self, where: str) -> None:
@@ -248,7 +250,7 @@ class Rank:
         self.connection.warn(Remark(reasons.DDP_NOT_USED, fact, remedy))
 
     def _check_use(self) -> None:
-        if self.hooks is None or not self.hooks.used:
+        if self.hooks is None or not self.hooks.has_run_ddp_model:
             fact = (
                 "the script never ran a DistributedDataParallel model, so its ranks ran as independent "
                 "copies, unless it exchanges gradients in another way"

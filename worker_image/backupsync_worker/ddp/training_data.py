@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
-from backupsync_worker.ddp.measurement.loading_times import RECENT
+from backupsync_worker.ddp.measurement.loading_times import RECENT_ITERATIONS
 from backupsync_worker.ddp.reporter import Reporter
 from backupsync_worker.ddp.samplers import Sampling, sampling_of
 
@@ -67,7 +67,7 @@ class TrainingData:
         if epoch is None or getattr(iterator, "_num_yielded", None) == 0:  # persistent workers reuse it
             epoch = _Epoch(self._sampling_of(iterator), iteration, self._reporter.backward_passes)
             self._epochs[iterator] = epoch
-        if not epoch.feeds and 0 < iteration - epoch.fetched_in <= RECENT:
+        if not epoch.feeds and 0 < iteration - epoch.fetched_in <= RECENT_ITERATIONS:
             epoch.feeds = True
             self._note_training(epoch.sampling)
         epoch.fetched_in = iteration
@@ -89,7 +89,7 @@ class TrainingData:
         feeding = [epoch.sampling for epoch in epochs if epoch.feeds]
         if feeding or self._fed_in is None:
             self._fed_in = iteration
-        if not epochs or iteration - self._fed_in > RECENT:
+        if not epochs or iteration - self._fed_in > RECENT_ITERATIONS:
             return Verdict(is_fair=False, flaw=_NO_LOADER)
         flaw = max((sampling.flaw for sampling in feeding), default="")
         if flaw or not feeding:
@@ -104,7 +104,8 @@ class TrainingData:
         return [
             epoch
             for epoch in self._recent
-            if iteration - epoch.fetched_in <= RECENT or (epoch.feeds and passes <= epoch.lasts_until)
+            if iteration - epoch.fetched_in <= RECENT_ITERATIONS
+            or (epoch.feeds and passes <= epoch.lasts_until)
         ]
 
     def _sampling_of(self, iterator: Any) -> Sampling:

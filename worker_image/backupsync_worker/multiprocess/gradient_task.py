@@ -22,7 +22,8 @@ class MultiProcessAccumulation(Accumulation):
     """Accumulates one process's gradient until all of them all-reduce it, and the leader sends it."""
 
     def __init__(self, combiner: GradientCombiner, *arguments: Any, **keywords: Any) -> None:
-        super().__init__(*arguments, defers_sending=True, stream=combiner.group.local_rank.stream, **keywords)
+        labels = combiner.group.local_rank.seed_labels
+        super().__init__(*arguments, defers_sending=True, stream=labels, **keywords)
         self._combiner = combiner
         self.own_examples = 0  # without skipped ones, over all local steps
 

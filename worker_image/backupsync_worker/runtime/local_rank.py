@@ -13,8 +13,8 @@ class LocalRank(NamedTuple):
     processes: int
 
     @property
-    def stream(self) -> tuple[int, ...]:
-        """The extra input for this process's seeds. It is empty for process 0, as for a single process."""
+    def seed_labels(self) -> tuple[int, ...]:
+        """The extra labels of this process's seeds: none for process 0, as for a single process."""
         return (self.process,) if self.process else ()
 
     def share_of(self, parts: Sequence[T]) -> list[tuple[T, bool]]:

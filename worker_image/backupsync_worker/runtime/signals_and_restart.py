@@ -32,9 +32,7 @@ class StopRequest:
 
     def __init__(self) -> None:
         self.requested = False
-        self.fatal = False
-        """Whether SIGTERM kills the process at once, because no training loop is left to handle the
-        request."""
+        self.kills_at_once = False  # when no training loop is left to handle a request
         self._pid = os.getpid()
 
     def install(self) -> None:
@@ -51,7 +49,7 @@ class StopRequest:
     def _on_terminate(self, _number: int, _frame: FrameType | None) -> None:
         # Restore the default action, which also kills a process that is stuck in native code.
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if os.getpid() == self._pid and not self.fatal:
+        if os.getpid() == self._pid and not self.kills_at_once:
             self.requested = True
         else:
             # A child that the program forked inherits the handler, but should die as usual.

@@ -68,7 +68,7 @@ class Cursor:
         self._threads = HuggingFaceThreads(dataset)
         self._iterator: Iterator[Any] | None = None
         self._augmenting: list[tuple[Any, str]] = []
-        self._stream = ("stream",) if batching.rank is None else ("stream", batching.rank)
+        self._seed_labels = ("stream",) if batching.rank is None else ("stream", batching.rank)
 
     @property
     def is_in_pass(self) -> bool:
@@ -121,12 +121,14 @@ class Cursor:
             yield
 
     def _seed(self, number: int) -> None:
-        seed_everything(self.batching.seed, *self._stream, number)
+        seed_everything(self.batching.seed, *self._seed_labels, number)
         self._seed_augmentation(number)
 
     def _seed_augmentation(self, number: int) -> None:
         for generator, key in self._augmenting:
-            move_generator(generator, stream_seed(self.batching.seed, *self._stream, number, key).to_bytes(8))
+            move_generator(
+                generator, stream_seed(self.batching.seed, *self._seed_labels, number, key).to_bytes(8)
+            )
 
     def _begin_and_take(self) -> StreamExamples:
         threads = set(threading.enumerate())
@@ -151,7 +153,7 @@ class Cursor:
             return iterator
         first = list(islice(iterator, 1))
         KEPT_GENERATORS.forget_seeded()
-        seed_kept_generators(self.batching.seed, *self._stream, self.number)
+        seed_kept_generators(self.batching.seed, *self._seed_labels, self.number)
         self._augmenting = _augmenting_generators(self.dataset)
         self._seed_augmentation(self.number)
         return chain(first, iterator)

@@ -32,9 +32,8 @@ _INEXACT_DATA_SHARD: Final = (
     "shuffle buffer, so some examples are repeated or skipped",
     "no action is needed unless every example matters; plain PyTorch loses such a buffer too",
 )
-BEHIND_ITERATIONS: Final = 4
-"""How many mini-batches per worker a reader must be behind to count as catching up. A stream that is merely
-slow is one or two behind."""
+BEHIND_BATCHES_PER_WORKER: Final = 4
+"""A reader this far behind counts as catching up. A stream that is merely slow is one or two behind."""
 _SEEK_FACTOR: Final = 2.0
 """For how long a restore counts as progress, as a multiple of the time that reading the epoch up to that
 state took. A restore may read all of that again in one call."""
@@ -129,7 +128,7 @@ class StreamProgress:
         """Report the position, from when the stream is far behind `number` until it has caught up."""
         report = self._submit(StreamReader.report).result()
         self._take(report)
-        if self._is_catching_up or number - report.position > BEHIND_ITERATIONS * self._link.workers:
+        if self._is_catching_up or number - report.position > BEHIND_BATCHES_PER_WORKER * self._link.workers:
             self._is_catching_up = True
             self._link.send(messages.CatchingUp(min(report.position, number), number))
 

@@ -12,9 +12,9 @@ MAX_INTERVAL_SECONDS: Final = 20.0
 """With intervals up to this, workers of similar speed hash a common mini-batch at least once a minute."""
 TIME_PER_HASH: Final = 400
 """The interval as a multiple of one hash's time, within those limits. Hashing then costs at most 0.5 %."""
-_EXAMPLES: Final = 8
+_HASHED_EXAMPLES: Final = 8
 """A few examples of a mini-batch suffice, because a different order changes nearly all of them."""
-_KEPT: Final = 16
+_KEPT_SAMPLES: Final = 16
 """How many hashes are repeated with every mini-batch, since a prefetched one may never reach the worker."""
 
 
@@ -36,7 +36,7 @@ class StreamSampler:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self.samples: deque[StreamSample] = deque(maxlen=_KEPT)
+        self.samples: deque[StreamSample] = deque(maxlen=_KEPT_SAMPLES)
         self._stride: int | None = None
         self._interval_seconds = MIN_INTERVAL_SECONDS
         self._interval_began: float | None = None
@@ -49,7 +49,7 @@ class StreamSampler:
         is_due = self._stride is not None and number % self._stride == 0
         if not (is_due or begins_epoch or number.bit_count() <= 1):
             return
-        digest = fingerprint([len(examples), *evenly_spaced(examples, _EXAMPLES)])
+        digest = fingerprint([len(examples), *evenly_spaced(examples, _HASHED_EXAMPLES)])
         serial = self.samples[-1].serial + 1 if self.samples else 1
         self.samples.append(StreamSample(serial, number, digest))
         affordable_seconds = TIME_PER_HASH * (self._clock() - now)

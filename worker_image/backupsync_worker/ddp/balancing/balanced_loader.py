@@ -23,7 +23,7 @@ from backupsync_worker.ddp.balancing.balancer import Balancer, TrainedBatch
 from backupsync_worker.ddp.balancing.global_batches import checked_batch_sampler, global_order, shuffles
 from backupsync_worker.ddp.start import Rank
 
-_BLOCK: Final = 4
+_BATCHES_PER_LOOKUP: Final = 4
 """For how many batches the sizes stay fixed, so that they need only one lookup in torch's store."""
 _FIRST_STEPS: Final = 4
 """After this many steps with `loader.weight`, one without is an error, even while the weight is 1."""
@@ -47,15 +47,14 @@ class _Batch:
     weight: float | None
     """The batch's size over the mean size in all ranks; None if torch's store has failed."""
     key: str  # of all ranks' sizes in torch's store
-    first: bool  # in its epoch
+    is_first_of_epoch: bool
     usual_size: int
     """The size for this rank's speed, of which only an epoch's last batch falls short."""
     loading: float = 0.0
     """The seconds that a loader process took for the batch, divided by the number of those processes."""
     iteration_at_fetch: int = 0
     passes_at_fetch: int = 0
-    read: bool = False
-    """Whether the script has read `loader.weight` for this batch before its backward pass."""
+    has_read_weight: bool = False
     abandoned: bool = False
     """Whether the script left its loop over the loader without a backward pass on this batch."""
 
@@ -111,7 +110,7 @@ class BalancedLoader:
         if self._current and self._balancer:
             epoch, batch = self._current
             if batch.passes_at_fetch == self._balancer.reporter.backward_passes:
-                batch.read = True
+                batch.has_read_weight = True
                 self._balancer.on_weight(epoch.number)
         elif self._balancer:
             self._check_read_without_batch(self._balancer)
@@ -192,7 +191,7 @@ class BalancedLoader:
                 f"backup workers = {rank.backups}: balance() trains on every example, so no rank can skip a "
                 "pass; set --backup-workers, aggregation.backupWorkers or enable(backup_workers=...) to 0"
             )
-        rank.hooks.balances = True
+        rank.hooks.uses_balance = True
         self._end_iteration = rank.hooks.steps.end_if_due
         examples = len(getattr(sampler, "dataset", sampler))
         reporter = rank.hooks.reporter
@@ -216,7 +215,7 @@ class BalancedLoader:
             try:
                 yield examples
             except GeneratorExit:  # after next(iter(loader)), the script may still train on the first batch
-                if not batch.first and self._current and self._current[1] is batch:
+                if not batch.is_first_of_epoch and self._current and self._current[1] is batch:
                     batch.abandoned = batch.passes_at_fetch == reporter.backward_passes
                 raise
             self._end_batch(balancer, epoch)
@@ -235,15 +234,15 @@ class BalancedLoader:
         epoch.in_step &= fetching is None or fetching.in_step
         trained = not batch.abandoned and batch.passes_at_fetch != reporter.backward_passes
         if not trained:
-            if batch.read:
+            if batch.has_read_weight:
                 reporter.fetched_ahead.append(batch.size)
-            was_left_out = fetching is epoch and not batch.first
-            epoch.in_step &= batch.read or was_left_out
+            was_left_out = fetching is epoch and not batch.is_first_of_epoch
+            epoch.in_step &= batch.has_read_weight or was_left_out
             return
 
         reporter.fetched_ahead.clear()
         self._check_order(balancer, epoch)
-        if batch.read and epoch.in_step:
+        if batch.has_read_weight and epoch.in_step:
             iterations = range(batch.iteration_at_fetch, reporter.iteration)
             balancer.add(TrainedBatch(batch.size, iterations, batch.loading, batch.key, epoch.order))
             return
@@ -321,8 +320,8 @@ class _Batches:
             if number < epoch.skipped:
                 continue
             is_first = number == epoch.skipped
-            if is_first or number % _BLOCK == 0:
-                key = f"{prefix}/{number - number % _BLOCK}"
+            if is_first or number % _BATCHES_PER_LOOKUP == 0:
+                key = f"{prefix}/{number - number % _BATCHES_PER_LOOKUP}"
                 agreed = balancer.sizes(key)
             equal_size = len(indices) // ranks
             is_full = equal_size == size  # a short last batch is divided equally

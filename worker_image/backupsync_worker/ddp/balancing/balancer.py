@@ -20,7 +20,7 @@ from backupsync.protocol.wire.ddp_messages import Done
 from backupsync.reasons import Remark
 from backupsync_worker.ddp.reporter import Reporter
 
-_REPORTED: Final = 4
+_KEPT_TIMINGS: Final = 4
 """How many step times a rank keeps in torch's store. Rank 0 may read just before or after it writes."""
 _MAX_LEAD: Final = 1024
 """How many passes, steps and sizes a rank remembers. It is more than its CPU can run ahead of its GPU."""
@@ -67,7 +67,7 @@ class Balancer:
         self._passes: deque[Done] = deque(maxlen=_MAX_LEAD)
         self._steps: deque[list[TrainedBatch]] = deque([[]], maxlen=_MAX_LEAD)
         """The batches of each step whose time is not yet in the store. The last is still being trained."""
-        self._reported: deque[_Timing] = deque(maxlen=_REPORTED)
+        self._reported: deque[_Timing] = deque(maxlen=_KEPT_TIMINGS)
         self._keys: deque[str] = deque()
         self._seen = dict.fromkeys(self._ranks, 0)
         """In rank 0, the number of each rank's latest step time that the batch sizes follow from."""
@@ -190,5 +190,5 @@ class Balancer:
                     measured[rank] = Measurement(timing.batch_size, timing.seconds)
                     break
         self._workers = rebalance(self._workers, measured, self._limits)
-        if all(len(report) == _REPORTED for report in reports):  # every rank has been reading its weight
+        if all(len(report) == _KEPT_TIMINGS for report in reports):  # every rank has been reading its weight
             self._store.set("latest", json.dumps([worker.batch_size for worker in self._workers.values()]))

@@ -48,7 +48,7 @@ _LATE_SEARCH_SECONDS: Final = 10.0
 """The same after that wait. It is rare, since all ranks may go on asking for as long as the job runs."""
 _STANDSTILL_SECONDS: Final = 10.0
 """After so long without progress or a first iteration, rank 0 starts an aggregator to report the hang."""
-_MARKER: Final = "BACKUPSYNC_DDP_MARKER"
+_MARKER_VARIABLE: Final = "BACKUPSYNC_DDP_MARKER"
 """The variable that names a file, which child processes create once they have used DDP mode."""
 
 
@@ -201,10 +201,10 @@ class _OwnRank(Rank):
         self._was_used = False
         self._pid: int | None = os.getpid()
         """The process that must run `exit`: this one, or a forked child that trains. None once it has run."""
-        self._parent_pid = None if _MARKER in os.environ else self._pid
+        self._parent_pid = None if _MARKER_VARIABLE in os.environ else self._pid
         """Set in the first process to turn on DDP mode, which warns at exit if nothing was trained in it."""
         marker = Path(os.environ.get("TMPDIR", "/tmp"), f"backupsync-{secrets.token_hex(16)}")  # noqa: S108
-        self._marker = Path(os.environ.setdefault(_MARKER, str(marker)))
+        self._marker = Path(os.environ.setdefault(_MARKER_VARIABLE, str(marker)))
         self._lock = threading.Lock()
         self._has_iterated = False
         self._search: threading.Thread | None = None
@@ -264,7 +264,7 @@ class _OwnRank(Rank):
     def _heartbeat(self) -> Heartbeat:
         beat = super()._heartbeat()
         has_group = beat.position and beat.position.started
-        if has_group and time.monotonic() - self.monitor.progressed > _STANDSTILL_SECONDS:
+        if has_group and time.monotonic() - self.monitor.progressed_at > _STANDSTILL_SECONDS:
             self._start_search()
         return beat
 

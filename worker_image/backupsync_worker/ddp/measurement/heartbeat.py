@@ -20,7 +20,7 @@ from backupsync_worker.ddp.measurement.host_times import HostTimes
 from backupsync_worker.runtime.stacks import Frame, HandledException, Stack, printable, read_stacks, user_line
 
 _MAX_FRAMES: Final = 24
-_INNERMOST: Final = 12
+_INNERMOST_FRAMES: Final = 12
 """So many frames are always in a hung rank's stack. Of the outer frames, only the user's own are."""
 _OURS: Final = (
     "/backupsync_worker/ddp/",
@@ -81,7 +81,7 @@ class RankMonitor:
         warn: Callable[[Remark], None],
         gpu_phase: Callable[[], str] = lambda: "",
     ) -> None:
-        self.progressed = time.monotonic()
+        self.progressed_at = time.monotonic()
         self._node = node[:253]
         self._host = host
         self._warn = warn
@@ -103,7 +103,7 @@ class RankMonitor:
         """Check the rank's progress, and return a heartbeat. If it is idle, that includes its stack."""
         if self._poll_host_progress() or self._poll_gpu_progress():
             self._progress += 1
-            self.progressed = time.monotonic()
+            self.progressed_at = time.monotonic()
         stack = self._training_stack()
         self._host.sample(stack.frames)
         if stack.frames != self._frames:
@@ -165,7 +165,7 @@ class RankMonitor:
 
     def is_idle(self) -> bool:
         """Whether no collective has started or ended, and no backward pass has ended, for `IDLE_SECONDS`."""
-        return time.monotonic() - self.progressed >= IDLE_SECONDS
+        return time.monotonic() - self.progressed_at >= IDLE_SECONDS
 
     def _poll_host_progress(self) -> bool:
         # torch's sequence numbers also count the collectives of DDP and of compiled code, which no hook sees.
@@ -197,8 +197,8 @@ class RankMonitor:
 def position_of(frames: list[Frame]) -> Position:
     """Describe a rank's stack for a report of a hang, without source code or values."""
     script_frames = [frame for frame in frames if not _is_ours(frame)]
-    outer = [frame for frame in script_frames[:-_INNERMOST] if user_line([frame])]
-    shown = outer + script_frames[-_INNERMOST:]
+    outer = [frame for frame in script_frames[:-_INNERMOST_FRAMES] if user_line([frame])]
+    shown = outer + script_frames[-_INNERMOST_FRAMES:]
     lines = [f'  File "{file}", line {line}, in {name}' for file, line, name, _ in shown[-_MAX_FRAMES:]]
     stack = printable("\n".join(lines))
     while len(stack) > _MAX_STACK_LENGTH:

@@ -76,7 +76,7 @@ class HostTimes:
         self.can_balance: dict[int, bool] = {}
         """For each dataset read in this pass, by `id()`, whether `balance()` would accept its loader."""
         self._can_balance = False
-        self.waited = 0.0
+        self.waited_seconds = 0.0
         """The total seconds in collectives. They are no loading time, even if a loader calls them."""
         self.loading = LoadingTimes()
         self.loader_seconds = 0.0
@@ -128,7 +128,7 @@ class HostTimes:
 
     def _own_clock(self) -> float:
         """A clock that stands still in collectives, and in garbage collections between passes."""
-        return time.monotonic() - self._gc["other"] - self.waited
+        return time.monotonic() - self._gc["other"] - self.waited_seconds
 
     def complete(self, done: Done) -> Done:
         """Fill in the CPU's measurements of a pass, and reset them."""

@@ -5,9 +5,8 @@ from typing import Final, NamedTuple
 
 from backupsync.ddp.decisions import WARM_UP
 
-RECENT: Final = 4
-"""A dataset counts as training data if it was also read within this many previous iterations. It is more than
-1, because one step of a script with several models counts as several iterations."""
+RECENT_ITERATIONS: Final = 4
+"""Training data recurs within these. They are several, as each model of a step counts as an iteration."""
 
 
 class Loading(NamedTuple):
@@ -35,7 +34,7 @@ class LoadingTimes:
         self._readings: dict[int, _Reading] = {}
         self._read_last = 0
         self._read_in: dict[int, int] = {}  # each dataset's last iteration
-        self._trained_in = -RECENT - 1  # the last iteration with training data
+        self._trained_in = -RECENT_ITERATIONS - 1  # the last iteration with training data
         self._starting: dict[int, int] = {}
         """For each loader without a batch so far, the new processes whose start may delay that batch."""
         self._running_seconds = 0.0
@@ -71,7 +70,9 @@ class LoadingTimes:
     def take(self, iteration: int, pass_seconds: float) -> Loading:
         """Return and reset the waits for training data in a pass that took `pass_seconds` in all."""
         self._read_in = {
-            dataset: read_in for dataset, read_in in self._read_in.items() if iteration - read_in <= RECENT
+            dataset: read_in
+            for dataset, read_in in self._read_in.items()
+            if iteration - read_in <= RECENT_ITERATIONS
         }
         training = {
             dataset: reading for dataset, reading in self._readings.items() if dataset in self._read_in
@@ -79,7 +80,7 @@ class LoadingTimes:
         # A script may create a new dataset for each epoch.
         needs_new_data = all(reading.has_ended or not reading.batches for reading in training.values())
         last = self._readings.get(self._read_last)
-        has_trained_lately = iteration - self._trained_in <= RECENT
+        has_trained_lately = iteration - self._trained_in <= RECENT_ITERATIONS
         if last and not last.has_ended and needs_new_data and has_trained_lately:
             training[self._read_last] = last
         self._read_in |= dict.fromkeys(self._readings, iteration)

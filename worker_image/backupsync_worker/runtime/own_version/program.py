@@ -33,7 +33,7 @@ from backupsync_worker.runtime.own_version.copies import Copies
 from backupsync_worker.runtime.own_version.imports import import_own_versions, run_own_script
 
 _VARIABLE: Final = "BACKUPSYNC_OWN_VERSION"
-"""Passes the `Program` to a rank's child processes, in which `backupsync_startup` looks for it."""
+"""Passes the `ProgramLocation` to a rank's child processes, in which `backupsync_startup` looks for it."""
 _SOURCE: Final = "source"
 """The kind of copy for the script, and for a module that a process has imported."""
 _SPARE: Final = "spare"
@@ -51,7 +51,7 @@ _CHECK_SECONDS: Final = 1.0
 """The pause between two checks of a file for an edit, so that short steps do not wait for a volume."""
 
 
-class Program(msgspec.Struct, frozen=True):
+class ProgramLocation(msgspec.Struct, frozen=True):
     """Where a job's program and its copies are. A rank passes this on to its child processes."""
 
     copies: str
@@ -69,7 +69,7 @@ class Program(msgspec.Struct, frozen=True):
 class OwnVersion(ProgramFiles):
     """Keeps a process on the job's version of the program, and calls `refuse` before it uses another."""
 
-    def __init__(self, program: Program, refuse: Callable[[str], NoReturn]) -> None:
+    def __init__(self, program: ProgramLocation, refuse: Callable[[str], NoReturn]) -> None:
         super().__init__()
         self._program = program
         self._refuse = refuse
@@ -232,7 +232,7 @@ class OwnVersion(ProgramFiles):
 @cache  # Python may read a .pth file twice
 def start_in_child() -> None:
     """Run the job's version in a process that multiprocessing starts for a rank, as for a DataLoader."""
-    program = msgspec.json.decode(os.environ[_VARIABLE], type=Program)
+    program = msgspec.json.decode(os.environ[_VARIABLE], type=ProgramLocation)
     forget_shadowed_modules(program.import_directories())
     version = OwnVersion(program, _raise_error)
     version.records_configuration = False
