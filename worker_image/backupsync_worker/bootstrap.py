@@ -249,11 +249,7 @@ def package_names(paths: Iterable[Path]) -> set[str]:
 
 
 def _outdated_constraints(lines: list[str], here: Path, packages: Path) -> list[str]:
-    """Return the image's constraints that must be ignored for the worker to run.
-
-    They constrain a package just installed into `packages`, or pin torch or a dependency of the worker to
-    another version than the image really has.
-    """
+    """Return the constraints on packages that we have added, and pins that the image itself violates."""
     added = package_names(packages.glob("*.dist-info")) - {"torch"}
     needed = package_names((here / "wheels").glob("*.whl")) - {"pip"} | {"torch"}
     outdated = []

@@ -50,10 +50,7 @@ def _fingerprints_of(reader: MapReader, indices: tuple[int, ...]) -> list[DataFi
 
 
 def _history_of(reader: MapReader, index: int) -> DataFingerprint | None:
-    """Return a hash of many reads of one example, if it seems to be modified in place.
-
-    Unseeded random augmentation may keep changing it too, but then no other reader gets the same hash.
-    """
+    """Hash many reads of an example that keeps changing. Only a change in place gives others that hash."""
     ticket = _COMMON_TICKET - index  # or all examples would get the same random augmentation
     reads = (fingerprint(reader.read_aside(ticket, (index,)), whole=True) for _ in range(REPEATED_READS))
     values: list[bytes] = []

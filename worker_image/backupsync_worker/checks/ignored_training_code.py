@@ -123,11 +123,7 @@ class IgnoredCodeCheck:
         replaced: Sequence[Optimizer] = (),
         optimizer: ProgramOptimizer | None = None,
     ) -> None:
-        """Start watching, or raise ProgramError if DDP already averages the model's gradients.
-
-        `replaced` are a Program's optimizers, which nothing steps, and `optimizer` is the job's if the
-        program has built it.
-        """
+        """`replaced` are optimizers that nothing steps, and `optimizer` is the job's, if the program's."""
         self._notice = notice
         self._spec = spec
         self._replaced = replaced

@@ -121,10 +121,8 @@ class Batches:
     must never change what a ticket reads, because any worker may be asked to compute it again.
 
     A stream is read `passes` times. If it is sharded, this worker's data shard is number `rank` of `total`.
-    `reading` says whether the worker reads that "first" or "again" (as a replacement), or reads "all" of the
-    stream. `progress` is called while a stream is read up to a ticket. `collate` defaults to torch's
-    `default_collate`. `notice` receives each warning once. With loader processes and a GPU in `pin_for`, a
-    thread collates and pins prefetched mini-batches. Raises ProgramError for an unsupported or empty dataset.
+    `progress` is called while it is read up to a ticket. Prefetched mini-batches are pinned for a GPU in
+    `pin_for`. Raises ProgramError for an unsupported or empty dataset.
     """
 
     def __init__(
@@ -355,10 +353,9 @@ class Batches:
     def get(
         self, ticket: int, next_tickets: Sequence[int] = (), first: int | None = None
     ) -> list[MicroBatch]:
-        """Return a ticket's micro-batches on the device, and prefetch `next_tickets`.
+        """Return a ticket's micro-batches on the device, and prefetch `next_tickets`. Raises EndOfData.
 
-        If one gradient covers several mini-batches and this is a later one, `first` is the index of the
-        first. Raises EndOfData at the end of a stream, and whatever the dataset raises.
+        If one gradient covers several tickets and this is a later one, `first` is the first.
         """
         key: BatchKey = ticket
         next_keys: Sequence[BatchKey] = next_tickets

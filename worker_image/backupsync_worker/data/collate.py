@@ -43,10 +43,7 @@ class Collator:
     local_rank: LocalRank
 
     def __call__(self, ticket: int, blocks: Sequence[Any]) -> list[Collated] | None:
-        """Split the examples into micro-batches and collate each, or raise ProgramError if torch cannot.
-
-        `blocks` are lists of examples, or `Fetched` micro-batches. Returns None if a stream is still behind.
-        """
+        """Collate `blocks` of examples, or `Fetched` micro-batches. Return None if a stream is behind."""
         if any(block is None for block in blocks):
             return None
         collate = self.seeded(ticket)
@@ -66,10 +63,7 @@ class Collator:
         return seeded_collate(self, copy_example, self.seed, "collate", ticket, *self.local_rank.seed_labels)
 
     def own_parts(self, examples: list[Any]) -> list[tuple[list[Any], int, int]]:
-        """Split the examples of a mini-batch into micro-batches, and return this process's.
-
-        Each has its examples, how many of them count (0 if it is padding), and the size of its mini-batch.
-        """
+        """Return this process's micro-batches, each with its count (0 if padding) and mini-batch size."""
         size = self.step_size
         if self.parts == self.local_rank.processes == 1 and 0 < len(examples) <= size:
             return [(examples, len(examples), len(examples))]

@@ -141,10 +141,7 @@ def pickle_digest(value: Any) -> bytes:
 
 
 def have_same_pickle(first: Any, second: Any) -> bool:
-    """Whether two values pickle to the same bytes, and so one can stand in for the other.
-
-    It is False if either cannot be pickled, has a large buffer, or holds an unpickled view of shared memory.
-    """
+    """Whether one value can stand in for the other. A large buffer or a shared view rules that out."""
     pickles = []
     for value in (first, second):
         pickler = _DatasetPickler(_LARGE_BYTES, cpu_only=False)

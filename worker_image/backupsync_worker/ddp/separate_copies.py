@@ -154,10 +154,7 @@ def _accelerate_runs_alone() -> bool:
 
 
 def _take_samples(roots: list[Tensor], returned: dict[int, Tensor | None]) -> list[_Sample]:
-    """Sample the parameters on which `roots` depend, or other tensors with a gradient if there are none.
-
-    `returned` has the gradients that are not in `.grad`, by the `id` of their tensor.
-    """
+    """Sample the parameters of `roots`, or else other leaves. `returned` has gradients by their leaf's id."""
     # Subclasses, such as the fake tensors of torch.compile, may run any code when they are read.
     leaves = [leaf for leaf in Graph(roots).leaves if type(leaf) in (Tensor, nn.Parameter) and leaf.numel()]
     parameters = [leaf for leaf in leaves if isinstance(leaf, nn.Parameter)]

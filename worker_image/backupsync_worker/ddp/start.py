@@ -143,10 +143,7 @@ class Rank:
         after_import("torch", watch)
 
     def refuse_separate_copy(self, refuse: Callable[[str], NoReturn], alternative: str) -> None:
-        """Call `refuse` with an error if this is one of torchrun's ranks, and trains without a process group.
-
-        `alternative` is the remedy for a script that is not meant to be distributed.
-        """
+        """Call `refuse` if this torchrun rank trains without a process group. `alternative` is a remedy."""
         rank = int(os.environ["RANK"])
         world = int(os.environ["WORLD_SIZE"])
 
@@ -283,11 +280,7 @@ class Rank:
 def in_job(
     launch: WorkerLaunch, stop: RankStop, refuse: Callable[[str], NoReturn], version: OwnVersion | None
 ) -> Iterator[None]:
-    """Run the block as one rank of a DDP job, with the hooks and a connection to the aggregator.
-
-    `refuse` fails the job with a message. `version` is that of a job whose ranks can restart. Raises
-    BackupSyncError.
-    """
+    """Run the block as one rank of a DDP job, which `refuse` fails. Raises BackupSyncError."""
     spec = launch.parsed_job.spec
     aggregation = spec.aggregation
     must_check_handler = bool(spec.program.saves_on_sigterm)

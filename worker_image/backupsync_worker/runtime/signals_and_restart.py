@@ -60,11 +60,7 @@ STOP = StopRequest()
 
 
 def with_next_start(launch: WorkerLaunch) -> WorkerLaunch:
-    """Return `launch` with a restart count (`start`) that no earlier process of this pod has used.
-
-    The count is stored in a file that survives a container restart. Without a writable scratch directory,
-    only the count from the environment is used.
-    """
+    """Return `launch` with a new `start`, counted in a scratch file that survives a container's restart."""
     if launch.scratch_directory is None:
         return launch
     file = Path(launch.scratch_directory) / _COUNTER

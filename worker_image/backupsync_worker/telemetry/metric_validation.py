@@ -24,9 +24,8 @@ def validate_metrics(source: str, values: object) -> dict[str, float]:
 def split_metrics(values: object, watched: Collection[str]) -> tuple[dict[str, float], dict[object, str]]:
     """Return an evaluation's valid metrics and, by name, what is wrong with the others.
 
-    At most 64 are kept: those in `watched`, which early stopping and the best checkpoint depend on, and then
-    the first ones. The rest share one message. Raises ProgramError if `values` is not a mapping, or has only
-    invalid metrics.
+    Of too many, those in `watched` are kept first, since early stopping and the best checkpoint need them.
+    Raises ProgramError if `values` is not a mapping, or has only invalid metrics.
     """
     source = "evaluate()"
     metrics: dict[str, float] = {}

@@ -72,11 +72,9 @@ class ScriptThreads:
         self._of_script = known
 
     def _probe_gil(self, shares: Mapping[Thread, float]) -> Thread | None:
-        """Release the GIL, and return the script's thread that then keeps it, if any.
+        """Release the GIL, and return the script's busiest thread that then keeps it, if any.
 
-        If several ran meanwhile, it is the busiest in `shares`, each thread's recent share of a CPU. This
-        test is needed because CPU time misses a thread that blocks while it holds the GIL, and understates
-        one that lacks a CPU.
+        CPU time alone misses a thread that blocks with the GIL, and understates one that lacks a CPU.
         """
         before = _cpu_seconds(self._of_script)
         if not _is_gil_held():

@@ -83,10 +83,7 @@ class DataShardPosition:
         self._numbers_of_ticket = {}
 
     def take(self, ticket: int, *, continues: bool = False) -> tuple[int, int]:
-        """Return the index in the data shard of the mini-batch for `ticket`, and that of the next one.
-
-        `continues` means that the gradient accumulates several mini-batches, and this is not its first.
-        """
+        """Return the mini-batch of `ticket`, and the next. With `continues`, it is not the ticket's first."""
         self.has_begun = True
         if self._next is None:
             # A replacement can only estimate its predecessor's position.

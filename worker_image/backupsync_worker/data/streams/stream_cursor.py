@@ -97,11 +97,7 @@ class Cursor:
     def read_from(
         self, state: Any, number: int, seeded_as: int, *, ignores_seeds: bool = False
     ) -> StreamExamples:
-        """Restore the stream to `state`, saved before mini-batch `number`, and read that mini-batch.
-
-        The random generators are seeded as for mini-batch `seeded_as`. With `ignores_seeds`, the stream's own
-        calls that seed a global generator have no effect.
-        """
+        """Restore `state`, saved before mini-batch `number`, and read that with the seed of `seeded_as`."""
         self.number = number
         with self._reading(seeded_as, ignores_seeds=ignores_seeds):
             self._set_epoch()

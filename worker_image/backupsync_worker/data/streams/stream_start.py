@@ -47,10 +47,7 @@ OTHER_START_OR_RANDOM: Final = (
 
 
 class StartRecorder:
-    """Hashes the examples that a reader reads anyway at the start of a stream's first pass.
-
-    It notices if training feeds the stream, whose examples then say nothing about the data.
-    """
+    """Hashes a stream's first examples as they are read, unless training feeds it and so changes them."""
 
     def __init__(self, stream: Any, *, is_compared: bool) -> None:
         """`is_compared` asks for the further hashes that a job with `epochs` compares between workers."""

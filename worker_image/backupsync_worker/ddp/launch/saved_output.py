@@ -54,10 +54,7 @@ class SavedOutput:
 
 @contextmanager
 def saved_output(launch: WorkerLaunch) -> Iterator[SavedOutput]:
-    """During the block, copy the stdout and stderr of this process and its children to a log file.
-
-    A stream that is a terminal is not copied, and nothing is if the job has no working directory.
-    """
+    """Copy stdout and stderr, also of children, to a file in any working directory, but not a terminal's."""
     streams = [fd for fd in (1, 2) if launch.working_directory and not os.isatty(fd)]
     originals = {fd: os.dup(fd) for fd in streams}
     targets = {}

@@ -97,11 +97,7 @@ class PhaseTimer:
             self._thread.join(_CLOSE_SECONDS)
 
     def stretch(self, phase: Phase, step: InjectedStep, passes: int) -> None:
-        """Pause for `--inject`, before `end(phase)`.
-
-        A fixed step time is divided equally among the iteration's `passes`. `step.extra_seconds` is left out,
-        as it is added when the script loads data.
-        """
+        """Pause for `--inject`, before `end(phase)`. The step's `extra_seconds` are added at data loading."""
         self.synchronize()
         before = self.seconds[phase]
         self.end(phase)

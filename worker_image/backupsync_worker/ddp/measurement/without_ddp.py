@@ -57,12 +57,7 @@ class _Hook(partial[None]):
 
 
 class StepObserver:
-    """Finds and times the iterations of a script that has no DDP model, as with FSDP.
-
-    It reports each iteration to the aggregator as one forward and backward pass, and calls `on_iteration`
-    before that. `Hooks` creates it, and calls it from torch's patched functions until the script runs a DDP
-    model. It counts only what the training thread does, and never changes what is trained.
-    """
+    """Reports each iteration of a script without a DDP model as one pass, after calling `on_iteration`."""
 
     def __init__(self, reporter: Reporter, on_iteration: Callable[[], None]) -> None:
         self._reporter = reporter

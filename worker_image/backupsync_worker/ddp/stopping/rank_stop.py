@@ -54,8 +54,7 @@ class RankStop:
     def listen(self, activity: Callable[[], Activity], on_request: Callable[[], None] = lambda: None) -> None:
         """Answer stop requests in a thread, as the script may be blocked by a rank that awaits all answers.
 
-        The thread calls `activity` to learn whether this rank trains, and `on_request` once a stop is
-        confirmed.
+        It calls `on_request` once a stop is confirmed.
         """
         arguments = (activity, on_request)
         threading.Thread(target=self._answer, args=arguments, name="backupsync-stop", daemon=True).start()

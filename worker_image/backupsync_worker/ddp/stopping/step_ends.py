@@ -13,10 +13,9 @@ from backupsync_worker.ddp.reporter import Reporter
 
 
 class StepEnds:
-    """Calls `on_end` after each step of an optimizer, with the number of iterations trained so far.
+    """Calls `on_end` with the iterations so far after each optimizer's step, or else each backward pass.
 
-    If the script has no optimizer, or one that is compiled or steps inside backward, the call follows each
-    backward pass instead.
+    The latter is for a script without an optimizer, or with one that is compiled or steps inside backward.
     """
 
     def __init__(self, reporter: Reporter, on_end: Callable[[int], None]) -> None:
