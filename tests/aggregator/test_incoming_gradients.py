@@ -12,9 +12,10 @@ from backupsync.protocol.wire.messages import Chunk, Commit, TensorEntry
 from backupsync.protocol.wire.schema import Schema, chunks
 from backupsync.spec import JobSpec, WireDtype, WireSpec
 from backupsync_aggregator.network.admission import Rejected
+from backupsync_aggregator.network.gradient_chunks import all_finite
 from backupsync_aggregator.network.reassembly import Assembly
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.store.incoming_gradients import IncomingGradients, all_finite
+from backupsync_aggregator.store.incoming_gradients import IncomingGradients
 from backupsync_aggregator.tensors.model_state import ModelState
 
 MEMBER = MemberId(0, 1)

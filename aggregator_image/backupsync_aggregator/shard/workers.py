@@ -16,7 +16,6 @@ from backupsync.protocol.wire.messages import Leave, ParameterOrder, RefusalCode
 from backupsync.spec import WireSpec
 from backupsync_aggregator.network.gradient_chunks import decode_chunk
 from backupsync_aggregator.network.transport import Link, Part, PeerUnreachable
-from backupsync_aggregator.store.incoming_gradients import all_finite
 
 _BURST: Final = 64
 """The most messages from workers in a row before a shard checks for the aggregator's commands."""
@@ -46,7 +45,7 @@ class _Gradient:
     """The chunks of one worker's gradient that have arrived for this shard's part of the model."""
 
     missing: int
-    chunks: dict[int, torch.Tensor] = field(default_factory=dict)
+    chunks: dict[int, list[torch.Tensor]] = field(default_factory=dict)
     finite: bool = True
 
 
@@ -99,9 +98,9 @@ class WorkerServer:
             connection.discarded = max(connection.discarded, command.serial)
 
     def gradient(self, serial: int) -> list[torch.Tensor]:
-        """Return the received chunks of gradient `serial` in order; empty if none of it is on this shard."""
+        """Return the received arrays of gradient `serial` in order; empty if none of it is on this shard."""
         chunks = self._gradients[serial].chunks if serial in self._gradients else {}
-        return [chunks[offset] for offset in sorted(chunks)]
+        return [array for offset in sorted(chunks) for array in chunks[offset]]
 
     def refuse_all(self) -> None:
         """Tell the connected workers and mirror shards that another shard now serves this model part."""
@@ -148,22 +147,20 @@ class WorkerServer:
             return
         if chunk.serial <= self._attached[route].discarded:
             return
-        data, dtype = decode_chunk(self._wire(), chunk, payload)
-        values = torch.frombuffer(data, dtype=dtype)
+        decoded = decode_chunk(self._wire(), chunk, payload)
+        size = decoded.elements
         if chunk.serial not in self._gradients:
             self._gradients[chunk.serial] = _Gradient(chunk.total)
         gradient = self._gradients[chunk.serial]
-        if chunk.offset in gradient.chunks or values.numel() > min(
-            gradient.missing, chunk.total - chunk.offset
-        ):
+        if chunk.offset in gradient.chunks or size > min(gradient.missing, chunk.total - chunk.offset):
             raise Rejected(
                 RefusalCode.MALFORMED,
                 f"the worker sent a gradient chunk at offset {chunk.offset} that does not fit this "
                 "shard's part of the gradient",
             )
-        gradient.chunks[chunk.offset] = values
-        gradient.missing -= values.numel()
-        gradient.finite = gradient.finite and all_finite(values)
+        gradient.chunks[chunk.offset] = decoded.arrays
+        gradient.missing -= size
+        gradient.finite = gradient.finite and decoded.is_finite()
         if not gradient.missing:
             self.completed.append((chunk.serial, gradient.finite))
 

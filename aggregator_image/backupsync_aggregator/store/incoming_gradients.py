@@ -39,7 +39,7 @@ class IncomingGradient:
     assembly: Assembly
     memory: SharedMemory | None
     """Shared memory that the worker may write the gradient to; None if the worker sends it."""
-    chunks: dict[int, torch.Tensor] = field(default_factory=dict)
+    chunks: dict[int, list[torch.Tensor]] = field(default_factory=dict)
     """The values of the chunks that have arrived, by offset."""
     finite: bool = True
     checks: list[Future[bool]] = field(default_factory=list)
@@ -148,16 +148,16 @@ class IncomingGradients:
                 gradient.pieces = gradient.layout.buffer_pieces()
             gradient.pieces.put(chunk.offset, payload)
             return
-        data, dtype = decode_chunk(self._wire, chunk, require_payload(payload))
-        gradient.assembly.register(chunk.offset, len(data) * self._dtype.itemsize // dtype.itemsize)
-        values = torch.frombuffer(data, dtype=dtype)
-        gradient.chunks[chunk.offset] = values
+        decoded = decode_chunk(self._wire, chunk, require_payload(payload))
+        length = decoded.elements * self._dtype.itemsize
+        gradient.assembly.register(chunk.offset, length)
+        gradient.chunks[chunk.offset] = decoded.arrays
         if not gradient.finite:
             return
-        if self._checkers is not None and len(data) >= _THREADED_CHECK_BYTES:
-            gradient.checks.append(self._checkers.submit(all_finite, values))
+        if self._checkers is not None and length >= _THREADED_CHECK_BYTES:
+            gradient.checks.append(self._checkers.submit(decoded.is_finite))
         else:
-            gradient.finite = all_finite(values)
+            gradient.finite = decoded.is_finite()
 
     def can_commit(self, member: MemberId, commit: Commit) -> bool:  # noqa: ARG002
         """Whether a COMMIT can be handled now. Without shards, its chunks have always arrived before it."""
@@ -228,11 +228,11 @@ class IncomingGradients:
 
     def _collect(self, _: MemberId, gradient: IncomingGradient, memory: SharedMemory | None, /) -> bool:
         """Set `gradient.flat` from the received chunks or shared `memory`; return whether it is complete."""
-        gradient.flat = (
-            ChunkedArray([gradient.chunks[offset] for offset in sorted(gradient.chunks)])
-            if memory is None
-            else self._in_memory(memory, gradient.layout)
-        )
+        if memory is None:
+            chunks = gradient.chunks
+            gradient.flat = ChunkedArray([array for offset in sorted(chunks) for array in chunks[offset]])
+        else:
+            gradient.flat = self._in_memory(memory, gradient.layout)
         return len(gradient.flat) * self._dtype.itemsize == gradient.layout.gradient_bytes
 
     def _convert_layout(self, gradient: IncomingGradient) -> None:
@@ -290,9 +290,3 @@ class IncomingGradients:
             flat = ChunkedArray([torch.frombuffer(stretch, dtype=self._dtype) for stretch in stretches])
             self._written[memory] = flat
         return flat
-
-
-def all_finite(values: torch.Tensor) -> bool:
-    """Whether no element is NaN or infinite."""
-    # A finite sum proves it in one cheap pass. But a sum can also overflow, especially in float16.
-    return math.isfinite(values.sum()) or all(map(math.isfinite, values.aminmax()))

@@ -1,5 +1,7 @@
 """Gradients that cross the wire as bfloat16 give the same bits as in float32, in fewer bytes."""
 
+import math
+
 import msgspec
 import pytest
 import torch
@@ -11,6 +13,7 @@ from backupsync.protocol.wire.frames import Rejected
 from backupsync.protocol.wire.messages import Chunk, RefusalCode
 from backupsync.protocol.wire.shard_messages import GradientChunk
 from backupsync.spec import WireSpec
+from backupsync_aggregator.checkpoints.tensor_files import bytes_of
 from backupsync_aggregator.network.gradient_chunks import decode_chunk
 from backupsync_worker.tensors.gradient_push import GradientPush
 
@@ -87,11 +90,27 @@ def test_other_encodings_are_not_narrowed(wire):
     assert train(shards=0, workers=1, wire=wire | {"chunkBytes": 1 << 20})[1] == 0
 
 
+@pytest.mark.parametrize("index", [1, 4, 6])
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize("value", [torch.finfo(torch.bfloat16).max, math.inf, math.nan])
+def test_each_piece_of_a_mixed_chunk_is_decoded_and_checked(index, sign, value):
+    values = torch.arange(-3.0, 4.0)
+    values[index] = sign * value
+    first, wide, last = values.split([3, 2, 2])
+    payload = b"".join(bytes_of(piece) for piece in (first.bfloat16(), wide, last.bfloat16()))
+    chunk = Chunk(0, 0, 0, pieces=(1, 2, 2, 2), narrowed=(True, True, False, True))
+    decoded = decode_chunk(WireSpec(), chunk, payload)
+    torch.testing.assert_close(torch.cat(decoded.arrays), values, rtol=0, atol=0, equal_nan=True)
+    assert decoded.is_finite() == math.isfinite(value)
+
+
 @pytest.mark.parametrize(
     ("wire", "changes", "length"),
     [
         ({}, {}, 13),
         ({}, {}, 0),
+        ({}, {"pieces": (), "narrowed": ()}, 0),
+        ({}, {"pieces": (), "narrowed": ()}, 14),
         ({}, {"narrowed": (True,)}, 14),
         ({}, {"pieces": ()}, 14),
         ({}, {"pieces": (2**62, 2)}, 14),
@@ -101,7 +120,7 @@ def test_other_encodings_are_not_narrowed(wire):
 )
 def test_a_malformed_chunk_is_rejected(wire, changes, length):
     chunk = Chunk(0, 0, 0, pieces=(3, 2), narrowed=(True, False))
-    assert len(decode_chunk(WireSpec(), chunk, bytes(14))[0]) == 20
+    assert decode_chunk(WireSpec(), chunk, bytes(14)).elements == 5
     with pytest.raises(Rejected) as raised:
         decode_chunk(WireSpec(**wire), msgspec.structs.replace(chunk, **changes), bytes(length))
     assert raised.value.code is RefusalCode.MALFORMED
