@@ -124,7 +124,8 @@ class GradientMean:
             gradient.scale * weight / total for gradient, weight in zip(gradients, weights, strict=True)
         ]
         self.dtype = sum_dtype(next((part.dtype for part in gradients[0].flat), torch.float32))
-        self._absent_in_all = _absent_in_all(gradients)
+        self._gaps = list(map(self._gaps_of, gradients))
+        self._absent_in_all = set.intersection(*(set(gradient.absent) for gradient in gradients))
         whole = all(gradient.scale == 1 and not gradient.absent for gradient in gradients)
         self._is_pair = whole and len(gradients) == 2 and any(self._weights)
         self.scale = 1.0
@@ -146,10 +147,9 @@ class GradientMean:
         if scratch is None:
             scratch = ScratchBuffer(self._schema, self._schema.gradient_elements, self.dtype)
         place = scratch.place(parts)
-        # Storing the method in an attribute would create a reference cycle.
-        write = self._lerp_pair if self._is_pair else self._weighted_sum
         for start, stop, mean in place.blocks:
-            write(mean, scratch.casts, start, stop)
+            for begin, end in self._chunk_ranges(start, stop):
+                self._write(_cut(mean, begin - start, end - start), scratch.casts, begin, end)
             if self.scale != 1.0:
                 mean.mul_(self.scale)
             if self.largest is not None:
@@ -164,33 +164,43 @@ class GradientMean:
         on_progress: Callable[[int], None],
     ) -> None:
         """Write the unclipped mean into `flat`, and report how many leading elements are written."""
-        cuts = even_cuts(len(flat))
-        blocks = list(pairwise(cuts))
+        ranges = [chunk for block in pairwise(even_cuts(len(flat))) for chunk in self._chunk_ranges(*block)]
+        ends = [0, *(end for _, end in ranges)]
+
+        def write_range(elements: tuple[int, int], casts: torch.Tensor) -> None:
+            begin, end = elements
+            self._write(flat[begin:end], casts, begin, end)
+
+        scratch = [torch.empty(LARGEST_CUT, dtype=flat.dtype) for _ in range(min(threads, len(ranges)))]
+        run_in_order(write_range, ranges, pool, scratch, lambda done: on_progress(ends[done]))
+
+    def _chunk_ranges(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """Cut [start, stop) where the first gradient's chunks end.
+
+        Workers usually cut their gradients alike. So the views for a chunk are made only once, and its sum
+        stays in the core's own cache.
+        """
+        return [(begin, end) for begin, end, _ in self._gradients[0].flat.between(start, stop)]
+
+    def _write(self, mean: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
+        """Write the mean of one of the `_chunk_ranges`. `casts` is for converting 16-bit elements."""
         write = self._lerp_pair if self._is_pair else self._weighted_sum
-
-        def write_block(block: tuple[int, int], casts: torch.Tensor) -> None:
-            start, stop = block
-            write(flat[start:stop], casts, start, stop)
-
-        scratch = [torch.empty(LARGEST_CUT, dtype=flat.dtype) for _ in range(min(threads, len(blocks)))]
-        run_in_order(write_block, blocks, pool, scratch, lambda done: on_progress(cuts[done]))
+        write(mean, _cut(casts, 0, stop - start), start, stop)
 
     def _lerp_pair(self, mean: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
-        """Write the mean of two unclipped, complete gradients. `casts` is for converting 16-bit elements."""
         first_gradient, second_gradient = self._gradients
-        for begin, end, first in first_gradient.flat.between(start, stop):
-            for at, to, second in second_gradient.flat.between(begin, end):
-                place = _cut(mean, at - start, to - start)
-                pair = _widened(_cut(first, at - begin, to - begin), place), _widened(second, casts)
-                torch.lerp(*pair, self._weights[1], out=place)
+        ((_, _, first),) = first_gradient.flat.between(start, stop)
+        first = _widened(first, mean)
+        for begin, end, second in second_gradient.flat.between(start, stop):
+            pair = _cut(first, begin - start, end - start), _widened(second, casts)
+            torch.lerp(*pair, self._weights[1], out=_cut(mean, begin - start, end - start))
 
     def _weighted_sum(self, total: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
-        """Write the mean of the elements [start, stop). `casts` is for converting 16-bit elements."""
         written = bool(self._gradients[0].absent)
         if written:
             total.zero_()
-        for gradient, weight in zip(self._gradients, self._weights, strict=True):
-            for begin, end in self._present(gradient, start, stop):
+        for gradient, weight, gaps in zip(self._gradients, self._weights, self._gaps, strict=True):
+            for begin, end in _outside(gaps, start, stop):
                 for first, last, part in gradient.flat.between(begin, end):
                     place = _cut(total, first - start, last - start)
                     if written:
@@ -199,21 +209,20 @@ class GradientMean:
                         torch.mul(_widened(part, place), weight, out=place)
             written = True
 
-    def _present(self, gradient: WeightedGradient, start: int, stop: int) -> Iterator[tuple[int, int]]:
-        """Yield the ranges of a flat gradient within [start, stop) whose tensor's `.grad` was not None."""
-        for slot in sorted(
-            (self._slots[position] for position in gradient.absent), key=lambda slot: slot.offset
-        ):
-            if start < min(slot.offset, stop):
-                yield start, min(slot.offset, stop)
-            start = max(start, slot.offset + slot.size)
-        if start < stop:
-            yield start, stop
+    def _gaps_of(self, gradient: WeightedGradient) -> list[tuple[int, int]]:
+        """Return the sorted ranges of a flat gradient whose tensor's `.grad` was None."""
+        slots = (self._slots[position] for position in gradient.absent)
+        return sorted((slot.offset, slot.offset + slot.size) for slot in slots)
 
 
-def _absent_in_all(gradients: Sequence[WeightedGradient]) -> set[int]:
-    """Return the indexes of the trainable tensors for which every worker's `.grad` was None."""
-    return set.intersection(*(set(gradient.absent) for gradient in gradients))
+def _outside(gaps: Sequence[tuple[int, int]], start: int, stop: int) -> Iterator[tuple[int, int]]:
+    """Yield the ranges within [start, stop) that lie outside the sorted `gaps`."""
+    for begin, end in gaps:
+        if start < min(begin, stop):
+            yield start, min(begin, stop)
+        start = max(start, end)
+    if start < stop:
+        yield start, stop
 
 
 def sum_dtype(dtype: torch.dtype) -> torch.dtype:

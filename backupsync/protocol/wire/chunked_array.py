@@ -40,6 +40,9 @@ class ChunkedArray(Generic[Flat]):
         while begin < end:
             start = self._cuts[index]
             stop = min(self._cuts[index + 1], end)
-            yield begin, stop, self._parts[index][begin - start : stop - start]
+            if (begin, stop) != (start, self._cuts[index + 1]):
+                yield begin, stop, self._parts[index][begin - start : stop - start]
+            elif begin < stop:  # a new view of a tensor takes microseconds
+                yield begin, stop, self._parts[index]
             begin = stop
             index += 1

@@ -58,6 +58,20 @@ def test_the_mean_of_two_complete_gradients_is_exact_for_any_chunking(counts, ch
     torch.testing.assert_close(mean.double(), exact, rtol=0, atol=1e-6)
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_the_bits_of_the_mean_depend_neither_on_the_chunks_nor_on_which_are_bfloat16(count):
+    schema = Schema((TensorEntry("w", "float32", (1000,), "trainable"),))
+    values = torch.randn(count, 1000, generator=torch.Generator().manual_seed(0)).bfloat16().float()
+    whole = []
+    chunked = []
+    for rank, flat in enumerate(values):
+        chunks = list(flat.split(7 + 30 * rank))
+        chunks[::2] = [chunk.bfloat16() for chunk in chunks[::2]]
+        whole.append(WeightedGradient(ChunkedArray([flat]), 3 + rank, 1.0))
+        chunked.append(WeightedGradient(ChunkedArray(chunks), 3 + rank, 1.0))
+    assert torch.equal(*GradientMean(schema, chunked).take(), *GradientMean(schema, whole).take())
+
+
 def test_tensors_come_back_in_model_order_and_shape_although_sent_in_reverse():
     flat = torch.arange(11.0)
     first, second = GradientMean(PAIR, [weighted(flat, 1, 1.0)]).take()
