@@ -13,6 +13,7 @@ from typing import Final
 
 import zmq
 
+from backupsync.protocol.zmq_client import is_readable
 from backupsync.runtime.process import BASE_FILES, allowed_files
 
 SEND_LIMIT: Final = 100_000
@@ -98,7 +99,7 @@ class ConnectionLimiter:
             self._events.close(linger=0)
 
     def _read_events(self) -> None:
-        while int(self._events.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
+        while is_readable(self._events):
             packed_event, address = self._events.recv_multipart()
             event, descriptor = _EVENT.unpack(packed_event)
             self._unjoined.pop(descriptor, None)

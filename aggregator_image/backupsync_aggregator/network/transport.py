@@ -26,7 +26,7 @@ from backupsync.protocol.wire.messages import (
     WeightsHeader,
 )
 from backupsync.protocol.wire.schema import chunks
-from backupsync.protocol.zmq_client import send_frames
+from backupsync.protocol.zmq_client import is_readable, send_frames
 from backupsync.runtime.file_status import exists
 from backupsync.spec import WireSpec
 from backupsync_aggregator.network.connection_limits import SEND_LIMIT, ConnectionLimiter
@@ -75,10 +75,9 @@ class Link:
 
     def receive(self) -> tuple[bytes, list[zmq.Frame]] | None:
         """Return the route and up to three frames of the next message; None if none is queued."""
-        try:
-            route = self.socket.recv(zmq.DONTWAIT)
-        except zmq.Again:
+        if not is_readable(self.socket):
             return None
+        route = self.socket.recv()
         frames: list[zmq.Frame] = []
         more = True  # at least one frame follows a route
         while more:
