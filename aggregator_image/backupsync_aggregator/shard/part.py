@@ -293,10 +293,11 @@ class PartServer:
         if self.workers is None or self._shard.wire.compresses:
             return waiting
         taken = set[int]()
+        discards = []
         while self.backlog:
             match self.backlog[0][0]:
-                case shard.Discard() as discard:
-                    self.workers.discard(discard)
+                case shard.Discard():
+                    discards.append(self.backlog[0])
                 case shard.SendParameters(section="moving") as send if (
                     send.iteration == iteration and send.connection not in taken
                 ):
@@ -306,6 +307,7 @@ class PartServer:
                 case _:
                     break
             self.backlog.popleft()
+        self.backlog.extendleft(discards)  # no worker waits for gradients to be freed
         return waiting
 
     def _early_sends(

@@ -16,7 +16,7 @@ from backupsync_aggregator.checkpoints.saver import Saver
 from backupsync_aggregator.checkpoints.serialization import State
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import MemberId, Prepared
-from backupsync_aggregator.store.incoming_gradients import IncomingGradients
+from backupsync_aggregator.store.incoming_gradients import IncomingGradient, IncomingGradients
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.flat_storage import DTYPES, copy_in
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
@@ -65,6 +65,18 @@ class StoreBase(ABC):
 
     def apply(self, update: Apply) -> UpdateStats:
         """Average the gradients in the order of their `place`, step the optimizer, and free them."""
+        held, weighted = self._gradients_of(update)
+        stats = self._update(update, weighted)
+        for part in update.contributions:
+            self.gradients.release(part.member, part.ticket)
+        logged = [
+            (incoming.metrics, dict.fromkeys(incoming.metrics, gradient.share) | incoming.metric_weights)
+            for incoming, gradient in zip(held, weighted, strict=True)
+        ]
+        mean_norm = sum(incoming.norm or 0.0 for incoming in held) / len(held)
+        return stats._replace(gradient_norm=mean_norm if math.isfinite(mean_norm) else None, logged=logged)
+
+    def _gradients_of(self, update: Apply) -> tuple[list[IncomingGradient], list[WeightedGradient]]:
         parts = sorted(update.contributions, key=lambda part: part.place)
         held = [self.gradients.held(part.member, part.ticket) for part in parts]
         weighted = [
@@ -79,15 +91,7 @@ class StoreBase(ABC):
             )
             for part, incoming in zip(parts, held, strict=True)
         ]
-        stats = self._update(update, weighted)
-        for part in parts:
-            self.gradients.release(part.member, part.ticket)
-        logged = [
-            (incoming.metrics, dict.fromkeys(incoming.metrics, gradient.share) | incoming.metric_weights)
-            for incoming, gradient in zip(held, weighted, strict=True)
-        ]
-        mean_norm = sum(incoming.norm or 0.0 for incoming in held) / len(held)
-        return stats._replace(gradient_norm=mean_norm if math.isfinite(mean_norm) else None, logged=logged)
+        return held, weighted
 
     def wrote_model(self, member: MemberId, ticket: int) -> bool:
         """Whether the program wrote to buffers or parameters for a gradient that has arrived whole."""

@@ -174,14 +174,20 @@ class ShardParts:
         pending = list(map(self.ask, range(self.count), questions))
         return [self.wait(answer)[0] for answer in pending]
 
-    def average(self, terms: tuple[shard.MeanTerm, ...], mean_bytes: int) -> None:
-        """Have the shards average `terms`, and wait until their mirrors have the mean. Raises PartMoved."""
+    @contextmanager
+    def averaging(self, terms: tuple[shard.MeanTerm, ...], mean_bytes: int) -> Iterator[None]:
+        """Have the shards average `terms` during the block, and then wait until their mirrors have the mean.
+
+        Raises PartMoved.
+        """
         if not self._spec.has_mirrors:
             self.links.command(shard.Average(terms))
+            yield
             return
         number = next(self._means)
         self.links.command(shard.Average(terms, number))
         self.links.flush()
+        yield
         backlog = min(max(_BACKLOG_BYTES // max(mean_bytes, 1), _MIN_BACKLOG_MEANS), _MAX_BACKLOG_MEANS)
 
         def is_awaited(mirror: Mirror) -> bool:

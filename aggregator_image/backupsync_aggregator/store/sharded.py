@@ -8,6 +8,7 @@ import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import repeat
 from typing import Final, Self
 
@@ -29,12 +30,13 @@ from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import Prepared
 from backupsync_aggregator.store.base import StoreBase
+from backupsync_aggregator.store.shard_parts import PartMoved
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 from backupsync_aggregator.store.shard_traffic import ShardedGradients, WorkerConnections
 from backupsync_aggregator.store.shard_transfer import Writer
 from backupsync_aggregator.store.sharded_model import ShardedModel
 from backupsync_aggregator.telemetry.clocks import UpdateStats
-from backupsync_aggregator.tensors.flat_storage import section_of, slot_view
+from backupsync_aggregator.tensors.flat_storage import copy_in, section_of, slot_view
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate
 from backupsync_aggregator.tensors.training_spec_checks import refuse_infinite
@@ -77,6 +79,9 @@ class ShardedStore(StoreBase):
         self.shards = WorkerConnections(self._parts, self.parameters)
         self._probe: _NoiseProbe | None = None
         self._updated_at: float | None = None
+        self._written: dict[int, torch.Tensor] = {}
+        self._rescaled: set[str] = set()
+        """The results of `BufferState.average` for the update that is prepared."""
 
     @classmethod
     def from_worker(
@@ -124,13 +129,23 @@ class ShardedStore(StoreBase):
 
     def prepare(self, update: Apply) -> Prepared:
         """Make the shards average the update's gradients, and send their means to any mirrors."""
-        mean_bytes = 4 * self.parameters.schema.gradient_elements // self._parts.count
-        return self.gradients.prepare(update, lambda terms: self._parts.average(terms, mean_bytes))
+        return self.gradients.prepare(update, partial(self._average, update))
+
+    def _average(self, update: Apply, terms: tuple[shard.MeanTerm, ...]) -> None:
+        """Average the buffers here while the shards average the gradients. Raises PartMoved."""
+        model = self.parameters
+        mean_bytes = 4 * model.schema.gradient_elements // self._parts.count
+        _, gradients = self._gradients_of(update)
+        try:
+            with self._parts.averaging(terms, mean_bytes):
+                self._written, self._rescaled = model.buffers.average(gradients)
+        except PartMoved:  # the update may get other gradients
+            model.buffers.section.copy_(copy_in(model.published()))
+            raise
 
     def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
         model = self.parameters
         parts = self._parts
-        written, rescaled = model.buffers.average(gradients)
         noise = self._finish_probe()
         norm = None
         measure = needs_norm(self.spec, model.updates, gradients)
@@ -154,19 +169,22 @@ class ShardedStore(StoreBase):
             len(update.tickets),
             update.scheduled,
         )
-        for position, value in written.items():
+        for position, value in self._written.items():
             entry = model.schema.trainable[position]
             model.state.scatter(Writer(parts), f"written.{entry.name}", entry, value)
+        self._written = {}
         delay = self._report_delay(len(gradients) - update.extra)
         parts.links.command(
             shard.Step(model.updates, plan.groups, plan.scale, self._probe is not None, delay)
         )
         model.updates += 1
-        model.buffers.fit(rescaled, lambda position: model.state.fetch(model.schema.trainable[position]))
+        model.buffers.fit(
+            self._rescaled, lambda position: model.state.fetch(model.schema.trainable[position])
+        )
         model.publish_buffers()
         with self._saver.keep_alive():  # it may wait for a part to reach a new shard
             self._placement.after_update()
-        return UpdateStats(plan.learning_rate, plan.scale, noise, bool(rescaled))
+        return UpdateStats(plan.learning_rate, plan.scale, noise, bool(self._rescaled))
 
     def _report_delay(self, gradients: int) -> float:
         """Return for how many seconds shards may delay reporting a gradient, to batch their reports."""

@@ -140,7 +140,7 @@ class BufferState:
 
     def were_written(self, data: Buffer) -> bool:
         """Whether the packed buffers that a worker has sent show that its program writes to the model."""
-        return self._has_parameters or not torch.equal(copy_in(data), self.section)
+        return self._has_parameters or bytes(data) != self.section.numpy().tobytes()
 
 
 def _has_finite_sum(values: Tensor) -> bool:

@@ -12,7 +12,7 @@ from backupsync.protocol.wire.messages import Outcome
 from backupsync.protocol.wire.shard_messages import WORKER_TO_SHARD, GradientChunk
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 from backupsync_aggregator.checkpoints.model_files import state_dict
-from backupsync_aggregator.round.effects import Apply, SendOutcome
+from backupsync_aggregator.round.effects import Apply, Prepare, SendOutcome
 from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
 from backupsync_worker.tensors.flat_model import FlatModel
 
@@ -91,6 +91,11 @@ class CheckedTraining(Program):
             elif isinstance(effect, Apply):
                 self._apply(effect)
             execute(effect)
+            if isinstance(effect, Prepare) and service._executor.prepared.incomplete:
+                buffers = self.job.store.parameters.buffers.section
+                assert torch.equal(buffers, self._reference.buffers.section), (
+                    "an update that was called off has changed the buffers"
+                )
 
         service._executor.execute = checked
 
