@@ -25,8 +25,8 @@ from backupsync_aggregator.checkpoints.warm_start import WarmStartSource
 from backupsync_aggregator.checkpoints.warm_start_state import initial_digest, warm_start
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
-from backupsync_aggregator.store.base import StoreBase
 from backupsync_aggregator.store.incoming_gradients import IncomingGradients
+from backupsync_aggregator.store.parameter_store import StoreBase
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.flat_storage import section_of
 from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient

@@ -29,7 +29,7 @@ from backupsync_aggregator.checkpoints.warm_start_state import load_with_warm_st
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import Prepared
-from backupsync_aggregator.store.base import StoreBase
+from backupsync_aggregator.store.parameter_store import StoreBase
 from backupsync_aggregator.store.shard_parts import PartMoved
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 from backupsync_aggregator.store.shard_traffic import ShardedGradients, WorkerConnections
