@@ -36,7 +36,7 @@ from backupsync_aggregator.round.data.job_order import JobOrder
 from backupsync_aggregator.round.effects import Finish
 from backupsync_aggregator.round.events import DesiredState, Event, MemberId, MemberLeft, Tick
 from backupsync_aggregator.status import StatusPublisher
-from backupsync_aggregator.store.interface import ParameterStore
+from backupsync_aggregator.store.parameter_store import ParameterStore
 from backupsync_aggregator.telemetry.clocks import Clock
 
 _TICK_SECONDS: Final = 0.05

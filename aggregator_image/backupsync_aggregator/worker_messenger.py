@@ -12,7 +12,7 @@ from backupsync_aggregator.network.transport import Sender, delta_messages
 from backupsync_aggregator.round.data.job_order import JobOrder
 from backupsync_aggregator.round.effects import AssignTicket, LeaveReason
 from backupsync_aggregator.round.events import MemberId
-from backupsync_aggregator.store.interface import ParameterStore
+from backupsync_aggregator.store.parameter_store import ParameterStore
 
 
 class Messenger:

@@ -17,7 +17,7 @@ from backupsync_aggregator.network.peers import Peer, Peers
 from backupsync_aggregator.network.transport import Sender
 from backupsync_aggregator.round import events
 from backupsync_aggregator.round.data.job_order import JobOrder
-from backupsync_aggregator.store.interface import GradientReceiver
+from backupsync_aggregator.store.incoming_gradients import IncomingGradients
 from backupsync_aggregator.telemetry.recorder import finite_only
 
 _log = logging.getLogger(__name__)
@@ -306,7 +306,7 @@ class Dispatcher:
                 peer.held.clear()
             self._feed(peer.joined(lost_shard=True))
 
-    def _gradients(self, peer: Peer) -> GradientReceiver:
+    def _gradients(self, peer: Peer) -> IncomingGradients:
         """Return the object that receives workers' gradients. Raises Rejected if `peer` may not train yet."""
         if not peer.in_round or self._executor.store is None:
             raise Rejected(

@@ -96,8 +96,8 @@ from backupsync_aggregator.service.saved_state import (
 from backupsync_aggregator.status import StatusPublisher, StatusSources
 from backupsync_aggregator.store.factory import Store, StoreFactory
 from backupsync_aggregator.store.in_process import InProcessStore
-from backupsync_aggregator.store.interface import ParameterStore
 from backupsync_aggregator.store.lr_schedule_position import SchedulePosition
+from backupsync_aggregator.store.parameter_store import ParameterStore
 from backupsync_aggregator.telemetry.clocks import Clock, VirtualClock
 from backupsync_aggregator.telemetry.metrics import Metrics
 from backupsync_aggregator.telemetry.recorder import Recorder

@@ -26,7 +26,7 @@ from backupsync_aggregator.checkpoints.warm_start_state import initial_digest, w
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.store.incoming_gradients import IncomingGradients
-from backupsync_aggregator.store.parameter_store import StoreBase
+from backupsync_aggregator.store.parameter_store import ParameterStore
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.flat_storage import section_of
 from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
@@ -34,7 +34,7 @@ from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradie
 _log = logging.getLogger(__name__)
 
 
-class InProcessStore(StoreBase):
+class InProcessStore(ParameterStore):
     """A parameter store that keeps the model, optimizer and gradients in the aggregator's own process."""
 
     parameters: ModelState

@@ -14,7 +14,7 @@ import msgspec
 from backupsync.analysis.gradient_noise import NoiseMeter
 from backupsync.spec import JobSpec, ManifestError
 from backupsync.trace import Noticed, Pace, read_trace
-from backupsync_aggregator.store.interface import ParameterStore
+from backupsync_aggregator.store.parameter_store import ParameterStore
 from backupsync_aggregator.tensors.group_listing import unused_rate
 from backupsync_aggregator.tensors.learning_rate import LearningRate, pace_of, paces_of
 from backupsync_aggregator.tensors.schedule_checks import (

@@ -1,4 +1,7 @@
-"""What the parameter stores do in the same way: collect an update's gradients, merge roles, and save."""
+"""The base class of the parameter stores, through which the rest of the aggregator reaches tensors.
+
+Tensor bytes pass only through a store's two parts: `gradients` on the way in, `parameters` on the way out.
+"""
 
 import math
 from abc import ABC, abstractmethod
@@ -13,27 +16,44 @@ from backupsync.protocol.wire.optimizer_description import OptimizerDescription
 from backupsync.protocol.wire.schema import Schema, union
 from backupsync.spec import JobSpec
 from backupsync_aggregator.checkpoints.saver import Saver
-from backupsync_aggregator.checkpoints.serialization import State
+from backupsync_aggregator.checkpoints.tensor_files import Tensors
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import MemberId, Prepared
 from backupsync_aggregator.store.incoming_gradients import IncomingGradient, IncomingGradients
+from backupsync_aggregator.store.shard_traffic import WorkerConnections
+from backupsync_aggregator.store.sharded_model import ShardedModel
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.flat_storage import DTYPES, copy_in
 from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
 from backupsync_aggregator.tensors.learning_rate import LearningRate
+from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.optimizer_trial import state_mismatch
 
 
-class StoreBase(ABC):
-    """The part of a `ParameterStore` that does not depend on where the parameters are."""
+class ParameterStore(ABC):
+    """Holds a job's parameters and gradients, and applies updates, in this process or on shards.
 
-    parameters: State
+    It decides nothing: the round says which gradients make an update. Saving raises Fenced after a takeover.
+    """
+
+    parameters: ModelState | ShardedModel
+    """Do not keep it, because `change_roles` may replace it."""
     gradients: IncomingGradients
+    shards: WorkerConnections | None
     spec: JobSpec
+    """After a resume, an unset `referenceWorkers` has the checkpoint's value."""
     rate: LearningRate
 
     def __init__(self, saver: Saver) -> None:
         self._saver = saver
+
+    @abstractmethod
+    def begin_evaluation(self, iteration: int) -> memoryview:
+        """Return the packed parameters to evaluate, and keep them in case they are the best model."""
+
+    @abstractmethod
+    def repeat_evaluation(self, state_dict: Tensors) -> memoryview:
+        """Return the bytes to send a worker so that it evaluates the earlier parameters in `state_dict`."""
 
     @abstractmethod
     def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
@@ -60,7 +80,7 @@ class StoreBase(ABC):
         self._change_optimizer(program_optimizer)
 
     def prepare(self, update: Apply) -> Prepared:  # noqa: ARG002
-        """Have any shards average an update's gradients without stepping, and name those that lost a part."""
+        """Have any shards average the gradients, so that `apply` can step even if one is lost meanwhile."""
         return Prepared()
 
     def apply(self, update: Apply) -> UpdateStats:

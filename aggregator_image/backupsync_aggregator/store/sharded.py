@@ -29,7 +29,7 @@ from backupsync_aggregator.checkpoints.warm_start_state import load_with_warm_st
 from backupsync_aggregator.network.reassembly import InitialState
 from backupsync_aggregator.round.effects import Apply
 from backupsync_aggregator.round.events import Prepared
-from backupsync_aggregator.store.parameter_store import StoreBase
+from backupsync_aggregator.store.parameter_store import ParameterStore
 from backupsync_aggregator.store.shard_parts import PartMoved
 from backupsync_aggregator.store.shard_placement import ShardPlacement
 from backupsync_aggregator.store.shard_traffic import ShardedGradients, WorkerConnections
@@ -58,11 +58,12 @@ class _NoiseProbe:
     squares: dict[int, float] = field(default_factory=dict)
 
 
-class ShardedStore(StoreBase):
+class ShardedStore(ParameterStore):
     """A store whose shards hold the parameters and run the optimizer. Its methods raise ShardLost."""
 
     parameters: ShardedModel
     gradients: ShardedGradients
+    shards: WorkerConnections
 
     def __init__(self, saved: SavedState, placement: ShardPlacement, saver: Saver) -> None:
         """`fill` or `warm_start` must follow. Raises ManifestError if the manifest does not fit the model."""
