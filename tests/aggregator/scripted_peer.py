@@ -11,7 +11,7 @@ from zmq.utils import z85
 
 from backupsync.protocol.wire import messages as wire
 from backupsync.protocol.wire.auth import aggregator_proof, derive_key, worker_proof
-from backupsync.protocol.wire.frames import decode_from_aggregator, encode
+from backupsync.protocol.wire.frames import FROM_AGGREGATOR, decode, encode
 from backupsync.protocol.wire.schema import Schema, chunks
 from backupsync.protocol.wire.shared_memory import map_readable, map_writable
 
@@ -74,7 +74,7 @@ class ScriptedPeer:
         """Return the next message, assembling parameter chunks along the way."""
         self.aggregator.until(lambda: self.socket.poll(20), f"a message to rank {self.hello.rank}")
         self.received_frames.append(self.socket.recv_multipart())
-        message, payload = decode_from_aggregator(self.received_frames[-1], CHUNK)
+        message, payload = decode(self.received_frames[-1], CHUNK, FROM_AGGREGATOR)
         if isinstance(message, wire.Parameters) and message.memory is not None:
             self.view, self.held = memoryview(map_readable(message.memory)), message.iteration
             self.regions.add(message.memory.number)

@@ -14,7 +14,7 @@ from backupsync.errors import CheckpointError
 from backupsync.protocol.control_api import CheckpointIntervals
 from backupsync.protocol.launch_config import to_environment
 from backupsync.protocol.wire import messages as wire
-from backupsync.protocol.wire.frames import decode_from_aggregator
+from backupsync.protocol.wire.frames import FROM_AGGREGATOR, decode
 from backupsync.runtime.exit_codes import Exit
 from backupsync.runtime.termination_message import VARIABLE, decode_final_status
 from backupsync.trace import Ended, Gradient, Header, Resumed, read_trace
@@ -390,7 +390,7 @@ def remaining_messages(peer, end):
     peer.socket.disable_monitor()
     end.close()
     while peer.socket.poll(0):
-        yield decode_from_aggregator(peer.socket.recv_multipart(), CHUNK)[0]
+        yield decode(peer.socket.recv_multipart(), CHUNK, FROM_AGGREGATOR)[0]
 
 
 WRAPPED = wire.TensorEntry("0._checkpoint_wrapped_module.w", "float32", (SIZE,), "trainable")

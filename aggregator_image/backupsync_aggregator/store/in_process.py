@@ -29,7 +29,8 @@ from backupsync_aggregator.store.incoming_gradients import IncomingGradients
 from backupsync_aggregator.store.parameter_store import ParameterStore
 from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.flat_storage import section_of
-from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
+from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
+from backupsync_aggregator.tensors.model_state import ModelState
 
 _log = logging.getLogger(__name__)
 
@@ -89,7 +90,7 @@ class InProcessStore(ParameterStore):
         self.parameters.share()
 
     def _update(self, update: Apply, gradients: list[WeightedGradient]) -> UpdateStats:
-        applied = self.parameters.apply(
+        return self.parameters.apply(
             gradients,
             update.examples_before,
             self._threads,
@@ -98,7 +99,6 @@ class InProcessStore(ParameterStore):
             mini_batches=len(update.tickets),
             scheduled=update.scheduled,
         )
-        return UpdateStats(applied.learning_rate, applied.scale, applied.noise, applied.normalized)
 
     def _migrate(self, schema: Schema, added: Mapping[str, torch.Tensor]) -> None:
         model = migrate_roles(

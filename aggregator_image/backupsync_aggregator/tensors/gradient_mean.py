@@ -114,7 +114,6 @@ class GradientMean:
                 raise ValueError(
                     f"a gradient has {len(gradient.flat)} elements, expected {schema.gradient_elements}"
                 )
-        self._schema = schema
         self._slots = schema.gradient[::-1]
         """Each trainable tensor's slot in the flat gradient, which stores them in reverse order."""
         self._gradients = gradients
@@ -138,14 +137,8 @@ class GradientMean:
         flat = (mean.view(-1).numpy() for mean in self.take(parts, scratch) if mean is not None)
         return math.fsum(float(np.vdot(values, values)) for values in flat)
 
-    def take(
-        self, parts: tuple[Part, ...] | None = None, scratch: ScratchBuffer | None = None
-    ) -> list[torch.Tensor | None]:
-        """Compute the means of `parts`, or of all tensors, in any `scratch`; None where no worker had one."""
-        if parts is None:
-            parts = tuple(Part(position, 0, slot.size) for position, slot in enumerate(self._slots))
-        if scratch is None:
-            scratch = ScratchBuffer(self._schema, self._schema.gradient_elements, self.dtype)
+    def take(self, parts: tuple[Part, ...], scratch: ScratchBuffer) -> list[torch.Tensor | None]:
+        """Compute the means of `parts` in `scratch`; None where no worker had a gradient."""
         place = scratch.place(parts)
         for start, stop, mean in place.blocks:
             for begin, end in self._chunk_ranges(start, stop):

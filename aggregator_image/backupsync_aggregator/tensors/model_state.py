@@ -10,13 +10,11 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 import torch
 
-from backupsync.analysis.gradient_noise import NoiseSample
 from backupsync.errors import BackupSyncError, CheckpointError
 from backupsync.protocol.wire.frames import Buffer
 from backupsync.protocol.wire.messages import GroupValues
@@ -25,6 +23,7 @@ from backupsync.protocol.wire.quantization import delta_form
 from backupsync.protocol.wire.schema import Schema, Slot
 from backupsync.protocol.wire.shared_memory import SharedMemory
 from backupsync.spec import JobSpec
+from backupsync_aggregator.telemetry.clocks import UpdateStats
 from backupsync_aggregator.tensors.buffer_mean import BufferState
 from backupsync_aggregator.tensors.compression import QuantizedParameters
 from backupsync_aggregator.tensors.flat_storage import (
@@ -52,23 +51,6 @@ from backupsync_aggregator.tensors.optimizer_trial import trial_states
 from backupsync_aggregator.tensors.parallel import EarlyRead, run_in_order
 from backupsync_aggregator.tensors.training_spec_checks import check_training, refuse_infinite
 from backupsync_aggregator.tensors.update_plan import UpdatePlan, needs_norm, plan_update, record_noise
-
-__all__ = ["ModelState", "UpdateResult", "WeightedGradient"]
-
-
-@dataclass(frozen=True, slots=True)
-class UpdateResult:
-    """The statistics of one optimizer step, such as its learning rate and its number of examples."""
-
-    learning_rate: float
-    """The update's learning rate in the first parameter group that has a trainable tensor."""
-    examples: int
-    scale: float = 1.0
-    """The factor by which the mean gradient was multiplied to clip its norm; 1 if it was not clipped."""
-    noise: NoiseSample | None = None
-    """This update's sample of the gradient noise, if one was taken."""
-    normalized: bool = False
-    """Whether unit vectors, as in `spectral_norm`, were scaled back to their length after averaging."""
 
 
 class ModelState:
@@ -99,8 +81,6 @@ class ModelState:
         self.earlier_schemas: tuple[str, ...] = ()
         """The hashes of earlier schemas. A new worker builds the original model, and so may join with one."""
         self.updates = 0
-        self.threads = 1
-        """The threads for averaging and stepping, where a method's own `threads` is 0."""
         self._pool = ThreadPoolExecutor(thread_name_prefix="update")
         self._split = schema.section_bytes(schema.moving[: len(schema.trainable)])
         self._frozen = copy_in(frozen)
@@ -195,13 +175,13 @@ class ModelState:
         self,
         gradients: Sequence[WeightedGradient],
         examples_before: int,
-        threads: int = 0,
+        threads: int = 1,
         *,
         extra: int = 0,
         missing: float = 0,
         mini_batches: int | None = None,
         scheduled: GroupValues = (),
-    ) -> UpdateResult:
+    ) -> UpdateStats:
         """Average `gradients` in the given order, take one optimizer step, and publish the result.
 
         See `plan_update` for the arguments. Raises ValueError, before any change, for another model's
@@ -226,9 +206,9 @@ class ModelState:
             scheduled,
         )
         self.step(mean, plan, written, threads, rescaled=rescaled)
-        return UpdateResult(plan.learning_rate, sum(sizes), plan.scale, noise, bool(rescaled))
+        return UpdateStats(plan.learning_rate, plan.scale, noise, bool(rescaled))
 
-    def squared_norm(self, mean: GradientMean, threads: int = 0) -> float:
+    def squared_norm(self, mean: GradientMean, threads: int) -> float:
         """Return the squared 2-norm of the mean gradient, which is the same for any number of `threads`."""
         squares = list[float]()
 
@@ -236,7 +216,7 @@ class ModelState:
             squares.append(mean.square(step.piece.parts, scratch))
 
         self._use_dtype_of(mean)
-        run_in_order(add_square, self._stepper.steps, self._pool, self._scratch_for(threads or self.threads))
+        run_in_order(add_square, self._stepper.steps, self._pool, self._scratch_for(threads))
         return math.fsum(squares)  # which is exact, and so the same in any order
 
     def step(
@@ -244,7 +224,7 @@ class ModelState:
         mean: GradientMean,
         plan: UpdatePlan,
         written: Mapping[int, torch.Tensor],
-        threads: int = 0,
+        threads: int,
         *,
         rescaled: Collection[str] = (),
         reads: Sequence[EarlyRead] = (),
@@ -276,9 +256,9 @@ class ModelState:
 
         self._use_dtype_of(mean)
         if is_coupled:  # the first pass moves the weights into memory that no worker reads
-            self._publish_next(apply, threads or self.threads)
+            self._publish_next(apply, threads)
             self._stepper.step_coupled()
-        self._publish_next(change, threads or self.threads, rescaled, reads)
+        self._publish_next(change, threads, rescaled, reads)
         self.updates += 1
         if self.quantized is not None:
             self.quantized.follow(self._published)

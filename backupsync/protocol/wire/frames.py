@@ -58,13 +58,6 @@ def decode_from_worker(frames: Sequence[Buffer], max_payload: int) -> tuple[From
     return decode(frames, max_payload, _from_worker)
 
 
-def decode_from_aggregator(
-    frames: Sequence[Buffer], max_payload: int
-) -> tuple[FromAggregator, Buffer | None]:
-    """Decode an aggregator's frames; see `decode`."""
-    return decode(frames, max_payload, FROM_AGGREGATOR)
-
-
 def decode(
     frames: Sequence[Buffer], max_payload: int, decoder: msgspec.msgpack.Decoder[M]
 ) -> tuple[M, Buffer | None]:

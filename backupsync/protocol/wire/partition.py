@@ -29,7 +29,6 @@ _SLICES_PER_PART: Final = 64
 """In a small model, slices may be this many times smaller than a part, so that the parts are even."""
 _SLICES_PER_TENSOR: Final = 8
 """The least mean number of slices in a group, so that each tensor still uses several shards' links."""
-FEWEST_SHARDS_FOR_GROUPS: Final = 2 * _SLICES_PER_TENSOR
 _GROUPS_PER_MODEL: Final = 6
 """A group is at most the model's size divided by this. The last one can only be sent after backward, so it
 must be a small part of each shard's traffic.

@@ -13,7 +13,8 @@ from backupsync.protocol.wire.shard_messages import WORKER_TO_SHARD, GradientChu
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 from backupsync_aggregator.checkpoints.model_files import state_dict
 from backupsync_aggregator.round.effects import Apply, Prepare, SendOutcome
-from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
+from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
+from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_worker.tensors.flat_model import FlatModel
 
 EXACT, COMPRESSED = 1e-5, 4e-3

@@ -9,11 +9,12 @@ from simulations.simulated_sharded_job import AGGREGATOR, Program, ShardedJob
 from torch import nn
 
 from backupsync.protocol.launch_config import AggregatorLaunch
-from backupsync.protocol.wire.partition import FEWEST_SHARDS_FOR_GROUPS
+from backupsync.protocol.wire.partition import _SLICES_PER_TENSOR
 from backupsync.protocol.wire.shard_messages import GradientChunk
 from backupsync.trace import Ended, Resumed
 
-SHARDS = FEWEST_SHARDS_FOR_GROUPS
+SHARDS = 2 * _SLICES_PER_TENSOR
+"""The fewest with which tensors form groups."""
 ROUNDED = {"wire": {"compression": "Int8"}, "training": {"iterations": 3, "clipMeanNorm": 0.5}}
 """Settings with which the result depends on how the model is divided."""
 

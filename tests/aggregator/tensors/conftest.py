@@ -10,7 +10,8 @@ from torch import nn
 from backupsync.protocol.wire.messages import TensorEntry
 from backupsync.protocol.wire.schema import ITEM_BYTES, Schema, Slot
 from backupsync.spec import JobSpec
-from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
+from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
+from backupsync_aggregator.tensors.model_state import ModelState
 
 from .gradients import weighted
 

@@ -10,7 +10,7 @@ from backupsync.protocol.wire.messages import TensorEntry
 from backupsync.protocol.wire.schema import Schema
 from backupsync_aggregator.tensors.buffer_mean import BufferMean
 from backupsync_aggregator.tensors.flat_storage import PIECE_ELEMENTS, Part
-from backupsync_aggregator.tensors.gradient_mean import GradientMean, WeightedGradient
+from backupsync_aggregator.tensors.gradient_mean import GradientMean, ScratchBuffer, WeightedGradient
 
 from .gradients import joined, weighted
 
@@ -20,6 +20,12 @@ PAIR = Schema(
         TensorEntry("second", "float32", (5,), "trainable"),
     )
 )
+
+
+def mean_of(schema: Schema, gradients: list[WeightedGradient]) -> list[torch.Tensor | None]:
+    mean = GradientMean(schema, gradients)
+    parts = tuple(Part(slot.position, 0, slot.size) for slot in reversed(schema.gradient))
+    return mean.take(parts, ScratchBuffer(schema, schema.gradient_elements, mean.dtype))
 
 
 def flat_of(mean: list[torch.Tensor | None]) -> torch.Tensor:
@@ -42,7 +48,7 @@ def test_the_mean_is_weighted_by_examples_and_scaled_to_float32_precision(counts
     ]
     exact = sum(joined(g).double() * g.scale * g.examples for g in gradients) / sum(counts)
     magnitude = sum(joined(g).double().abs() * g.scale * g.examples for g in gradients) / sum(counts)
-    error = (flat_of(GradientMean(PAIR, gradients).take()).double() - exact).abs()
+    error = (flat_of(mean_of(PAIR, gradients)).double() - exact).abs()
     assert bool((error <= 2 * len(counts) * 2**-24 * magnitude + 1e-30).all())
 
 
@@ -54,7 +60,7 @@ def test_the_mean_of_two_complete_gradients_is_exact_for_any_chunking(counts, ch
         for count, size in zip(counts, chunks, strict=True)
     ]
     exact = sum(joined(g).double() * g.examples for g in gradients) / sum(counts)
-    mean = flat_of(GradientMean(PAIR, gradients).take())
+    mean = flat_of(mean_of(PAIR, gradients))
     torch.testing.assert_close(mean.double(), exact, rtol=0, atol=1e-6)
 
 
@@ -69,12 +75,12 @@ def test_the_bits_of_the_mean_depend_neither_on_the_chunks_nor_on_which_are_bflo
         chunks[::2] = [chunk.bfloat16() for chunk in chunks[::2]]
         whole.append(WeightedGradient(ChunkedArray([flat]), 3 + rank, 1.0))
         chunked.append(WeightedGradient(ChunkedArray(chunks), 3 + rank, 1.0))
-    assert torch.equal(*GradientMean(schema, chunked).take(), *GradientMean(schema, whole).take())
+    assert torch.equal(*mean_of(schema, chunked), *mean_of(schema, whole))
 
 
 def test_tensors_come_back_in_model_order_and_shape_although_sent_in_reverse():
     flat = torch.arange(11.0)
-    first, second = GradientMean(PAIR, [weighted(flat, 1, 1.0)]).take()
+    first, second = mean_of(PAIR, [weighted(flat, 1, 1.0)])
     assert second.tolist() == [0, 1, 2, 3, 4]
     assert first.tolist() == [[5, 6, 7], [8, 9, 10]]
 
@@ -84,7 +90,7 @@ def test_a_model_larger_than_a_block_is_averaged_over_all_its_blocks():
     schema = Schema((TensorEntry("w", "float32", (size,), "trainable"),))
     generator = torch.Generator().manual_seed(3)
     gradients = [weighted(torch.randn(size, generator=generator), 2, 1.0) for _ in range(4)]
-    (mean,) = GradientMean(schema, gradients).take()
+    (mean,) = mean_of(schema, gradients)
     exact = torch.stack([joined(g).double() for g in gradients]).mean(0)
     torch.testing.assert_close(mean.double(), exact, rtol=0, atol=1e-6)
 
@@ -99,7 +105,8 @@ def test_neighbours_can_be_averaged_by_themselves(absent):
         for missing in ((), absent, ())
     ]
     mean = GradientMean(schema, gradients)
-    whole = mean.take()
+    whole = mean_of(schema, gradients)
+    scratch = ScratchBuffer(schema, schema.gradient_elements)
     middle = PIECE_ELEMENTS // 2
     for parts in (
         (Part(0, 0, 3),),
@@ -107,14 +114,14 @@ def test_neighbours_can_be_averaged_by_themselves(absent):
         (Part(1, middle, sizes[1]), Part(2, 0, 7)),
         (Part(2, 0, 7), Part(3, 0, 2)),
     ):
-        for part, tensor in zip(parts, mean.take(parts), strict=True):
+        for part, tensor in zip(parts, mean.take(parts, scratch), strict=True):
             assert torch.equal(tensor, whole[part.position][part.start : part.stop])
 
 
 def test_bfloat16_gradients_are_summed_in_float32():
     tiny = weighted(torch.full((11,), 2.0**-10, dtype=torch.bfloat16), 1, 1.0)
     one = weighted(torch.ones(11, dtype=torch.bfloat16), 1, 1.0)
-    mean = flat_of(GradientMean(PAIR, [one, tiny]).take())
+    mean = flat_of(mean_of(PAIR, [one, tiny]))
     assert mean.dtype is torch.float32
     assert mean.tolist() == [(1 + 2.0**-10) / 2] * 11
 
@@ -123,25 +130,25 @@ def test_the_order_of_gradients_determines_the_bits_of_the_sum():
     big, small = torch.full((11,), 2.0**24), torch.ones(11)
     ordered = [weighted(flat, 1, 1.0) for flat in (big, small, -big, small)]
     swapped = [ordered[0], ordered[2], ordered[1], ordered[3]]
-    assert flat_of(GradientMean(PAIR, ordered).take()).tolist() == [0.25] * 11
-    assert flat_of(GradientMean(PAIR, swapped).take()).tolist() == [0.5] * 11
+    assert flat_of(mean_of(PAIR, ordered)).tolist() == [0.25] * 11
+    assert flat_of(mean_of(PAIR, swapped)).tolist() == [0.5] * 11
 
 
 def test_one_gradient_counts_as_often_as_it_is_given():
     one = weighted(torch.ones(11), 1, 1.0)
-    assert flat_of(GradientMean(PAIR, [one, one]).take()).tolist() == [1.0] * 11
+    assert flat_of(mean_of(PAIR, [one, one])).tolist() == [1.0] * 11
 
 
 def test_a_gradient_absent_in_some_counts_as_zero_whatever_its_elements_hold():
     garbage = torch.full((11,), float("nan"))
     garbage[:5] = 4.0
-    mean = GradientMean(PAIR, [weighted(garbage, 1, 1.0, (0,)), weighted(torch.ones(11), 1, 1.0)]).take()
+    mean = mean_of(PAIR, [weighted(garbage, 1, 1.0, (0,)), weighted(torch.ones(11), 1, 1.0)])
     assert mean[0].tolist() == [[0.5] * 3] * 2
     assert mean[1].tolist() == [2.5] * 5
 
 
 def test_a_gradient_absent_in_all_is_none():
-    mean = GradientMean(PAIR, [weighted(torch.ones(11), 1, 1.0, (1,))] * 3).take()
+    mean = mean_of(PAIR, [weighted(torch.ones(11), 1, 1.0, (1,))] * 3)
     assert mean[0].tolist() == [[1.0] * 3] * 2
     assert mean[1] is None
 
@@ -156,7 +163,7 @@ def test_a_gradient_absent_in_all_is_none():
 )
 def test_gradients_that_are_not_of_this_model_are_refused(gradients, complaint):
     with pytest.raises(ValueError, match=complaint):
-        GradientMean(PAIR, gradients).take()
+        mean_of(PAIR, gradients)
 
 
 def test_floating_buffers_are_averaged_by_examples_and_integer_ones_come_from_the_first_writer(toys):

@@ -273,11 +273,11 @@ def test_without_an_average_the_current_parameters_are_evaluated(toys):
     assert state.evaluation_section() == state.published()
 
 
-def test_an_update_reports_its_rate_and_its_examples(toys):
+def test_an_update_reports_its_rate(toys):
     schema = Schema((toys.entry("w", 2),))
     state = toys.state(schema, toys.spec(optimizer={"lr": 0.25}))
     applied = state.apply([weighted(torch.tensor([3.0, 4.0]), 6, 1.0)] * 2, 0)
-    assert (applied.learning_rate, applied.examples) == (0.25, 12)
+    assert applied.learning_rate == 0.25
     assert state.updates == 1
 
 

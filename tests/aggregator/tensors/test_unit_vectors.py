@@ -9,7 +9,8 @@ from torch.nn.functional import normalize
 from training_cases.one_process_job import spec_of
 
 from backupsync.protocol.wire.chunked_array import ChunkedArray
-from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
+from backupsync_aggregator.tensors.gradient_mean import WeightedGradient
+from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_worker.tensors.flat_model import FlatModel
 
 

@@ -47,12 +47,11 @@ def test_memory_is_reused_only_after_the_last_reference_is_gone(toys):
 def test_gradients_are_freed_with_their_update_without_garbage_collection(toys, workers):
     seen = toys.seen(layer())
     state = seen.state(toys.spec())
-    state.threads = 2
     gradients = toys.gradients(seen.schema, workers, 1)
     refs = [weakref.ref(part) for gradient in gradients for part in gradient.flat]
     gc.disable()
     try:
-        state.apply(gradients, 0)
+        state.apply(gradients, 0, threads=2)
         del gradients
         assert [ref() for ref in refs] == [None] * len(refs)
     finally:

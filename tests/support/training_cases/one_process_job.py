@@ -12,8 +12,8 @@ from backupsync.protocol.wire.schema import Schema, union
 from backupsync.spec import JobSpec
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
 from backupsync_aggregator.checkpoints.model_files import state_dict
-from backupsync_aggregator.tensors.gradient_mean import LayoutConverter
-from backupsync_aggregator.tensors.model_state import ModelState, WeightedGradient
+from backupsync_aggregator.tensors.gradient_mean import LayoutConverter, WeightedGradient
+from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_worker.tensors.accumulation import Accumulation
 from backupsync_worker.tensors.flat_model import FlatModel
 

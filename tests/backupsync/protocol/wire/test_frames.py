@@ -7,10 +7,10 @@ import pytest
 from message_facts import mentions
 
 from backupsync.protocol.wire import frames
-from backupsync.protocol.wire.frames import FrameError, decode_from_aggregator, decode_from_worker, encode
+from backupsync.protocol.wire.frames import FrameError, decode_from_worker, encode
 from backupsync.protocol.wire.messages import Heartbeat, Hello, RefusalCode
 
-from .wire_examples import EVERY, FROM_AGGREGATOR, FROM_WORKER
+from .wire_examples import EVERY, FROM_AGGREGATOR, FROM_WORKER, decode_from_aggregator
 
 READERS = (decode_from_worker, decode_from_aggregator)
 PREFIX = b"BSYN\x02"

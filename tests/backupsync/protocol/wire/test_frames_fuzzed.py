@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from backupsync.protocol.wire.frames import (
     FrameError,
     decode,
-    decode_from_aggregator,
     decode_from_worker,
     encode,
 )
@@ -17,6 +16,7 @@ from backupsync.protocol.wire.messages import RefusalCode
 
 from . import wire_examples
 from .shard_examples import BY_DECODER, SHARD_MESSAGES
+from .wire_examples import decode_from_aggregator
 
 EVERY = wire_examples.EVERY | SHARD_MESSAGES
 READERS = (decode_from_worker, decode_from_aggregator, *(partial(decode, decoder=one) for one in BY_DECODER))

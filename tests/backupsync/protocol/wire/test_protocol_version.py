@@ -15,11 +15,11 @@ from msgspec import NODEFAULT, Struct, defstruct, inspect, structs
 
 from backupsync.protocol.wire import ddp_messages, messages, shard_messages
 from backupsync.protocol.wire.auth import aggregator_proof, attach_proof, derive_key, worker_proof
-from backupsync.protocol.wire.frames import decode, decode_from_aggregator, decode_from_worker, encode
+from backupsync.protocol.wire.frames import decode, decode_from_worker, encode
 from backupsync.protocol.wire.messages import PROTOCOL, Index, Message
 from backupsync.protocol.wire.schema import Schema
 
-from .wire_examples import CHALLENGE, HELLO, TENSORS
+from .wire_examples import CHALLENGE, HELLO, TENSORS, decode_from_aggregator
 
 GOLDEN = Path(__file__).with_name(f"protocol-{PROTOCOL}.json")
 HANDSHAKE = json.loads(Path(__file__).with_name("handshake.json").read_text())

@@ -8,13 +8,14 @@ from hypothesis import strategies as st
 from hypothesis_examples import examples
 
 from backupsync.protocol.wire.messages import TensorEntry
-from backupsync.protocol.wire.partition import FEWEST_SHARDS_FOR_GROUPS, Partition, assign_owners
+from backupsync.protocol.wire.partition import _SLICES_PER_TENSOR, Partition, assign_owners
 from backupsync.protocol.wire.schema import Schema, gradient_chunks
 from backupsync.spec import WireSpec
 
 D = 768
 BLOCK = [D, D, 3 * D * D, 3 * D, D * D, D, D, D, 4 * D * D, 4 * D, 4 * D * D, D]
 GPT2 = [50257 * D, 1024 * D, *BLOCK * 12, D, D]
+FEWEST_SHARDS_FOR_GROUPS = 2 * _SLICES_PER_TENSOR
 SIZES = st.lists(st.integers(0, 3000) | st.integers(100_000, 3_000_000), min_size=1, max_size=60)
 few = settings(max_examples=examples(20))
 

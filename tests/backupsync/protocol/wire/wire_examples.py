@@ -3,6 +3,7 @@
 from typing import get_args
 
 from backupsync.protocol.batch_ranges import LengthGrouping
+from backupsync.protocol.wire import frames
 from backupsync.protocol.wire.messages import (
     PROTOCOL,
     Abandoned,
@@ -232,3 +233,7 @@ def kinds(messages: dict[str, FromWorker] | dict[str, FromAggregator]) -> set[ty
 
 assert kinds(FROM_WORKER) == set(get_args(FromWorker)), "every worker message needs an example"
 assert kinds(FROM_AGGREGATOR) == set(get_args(FromAggregator)), "every aggregator message needs an example"
+
+
+def decode_from_aggregator(sent, max_payload):
+    return frames.decode(sent, max_payload, frames.FROM_AGGREGATOR)
