@@ -215,7 +215,7 @@ def test_a_repeated_chunk_is_refused_and_changes_nothing():
     assembly.put(0, b"a" * CHUNK)
     with pytest.raises(Rejected, match="twice"):
         assembly.put(0, b"b" * CHUNK)
-    assert assembly.chunks == [b"a" * CHUNK]
+    assert assembly.joined() == b"a" * CHUNK
 
 
 @given(st.integers(1, 40_000), st.randoms(use_true_random=False))
@@ -228,7 +228,7 @@ def test_chunks_may_come_in_any_order(total, order):
         assert not assembly.complete
         assembly.put(offset, data[offset : offset + size])
     assert assembly.complete
-    assert b"".join(assembly.chunks) == data
+    assert assembly.joined() == data
 
 
 def test_buffers_may_arrive_in_chunks_before_the_commit():

@@ -7,7 +7,6 @@ from collections.abc import Collection
 from typing import Final
 
 from backupsync.protocol.control_api import Refusal
-from backupsync.protocol.wire import messages as wire
 from backupsync.protocol.wire.frames import Rejected
 from backupsync.protocol.wire.messages import Hello, Proof, RefusalCode
 from backupsync.protocol.wire.schema import Schema, elements
@@ -20,7 +19,7 @@ from backupsync_aggregator.network.transport import Sender
 from backupsync_aggregator.round.events import MemberId
 from backupsync_aggregator.telemetry.metrics import Metrics
 
-_QUIET: Final = frozenset({wire.RefusalCode.NOT_JOINED})
+_QUIET: Final = frozenset({RefusalCode.NOT_JOINED})
 """These occur when a worker reconnects normally, so they are only counted in the metrics."""
 _MINUTE_SECONDS: Final = 60.0
 
@@ -132,7 +131,7 @@ class RefusalHandler:
 
     def refuse(self, route: bytes, peer: Peer | None, error: Rejected) -> None:
         """Tell the sender of a message, if known as `peer`, that it is refused, and count and log that."""
-        self._sender.refuse(route, wire.Refused(error.code, error.detail[:4096]))
+        self._sender.refuse(route, error)
         self.record(peer, error)
 
     def record(self, peer: Peer | None, error: Rejected) -> None:

@@ -31,11 +31,6 @@ class Assembly:
         """Whether every chunk has arrived."""
         return len(self._arrived) == len(self._sizes)
 
-    @property
-    def chunks(self) -> list[Buffer]:
-        """The received chunks, ordered by offset."""
-        return [self._arrived[offset] for offset in sorted(self._arrived)]
-
     def put(self, offset: int, payload: Buffer | None) -> None:
         """Store a chunk. Raises Rejected for a payload of None, a wrong offset or size, or a duplicate."""
         data = require_payload(payload)
@@ -60,7 +55,7 @@ class Assembly:
 
     def joined(self) -> Buffer:
         """Return all chunks concatenated in order of offset. Call this only once all have arrived."""
-        return b"".join(self.chunks)
+        return b"".join(self._arrived[offset] for offset in sorted(self._arrived))
 
     def _keep(self, _offset: int, payload: Buffer) -> Buffer:
         return detached(payload)

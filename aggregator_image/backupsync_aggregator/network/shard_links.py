@@ -7,7 +7,6 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import Final
@@ -21,11 +20,11 @@ from backupsync.protocol.silence import SilenceTimer
 from backupsync.protocol.wire import shard_messages as shard
 from backupsync.protocol.wire.auth import Authenticator
 from backupsync.protocol.wire.frames import Buffer, Rejected, decode, encode
-from backupsync.protocol.wire.messages import Leave, Message, RefusalCode, Refused
+from backupsync.protocol.wire.messages import Leave, Message, RefusalCode
 from backupsync.runtime.logs import printable
 from backupsync.spec import JobSpec, WireSpec
 from backupsync_aggregator.network.connection_limits import UNAUTHENTICATED_LIMIT
-from backupsync_aggregator.network.transport import Link, PeerUnreachable
+from backupsync_aggregator.network.transport import Link, PeerUnreachable, send_refusal
 
 _POLL_MS: Final = 50
 _MISSED_HEARTBEATS: Final = 2
@@ -244,8 +243,7 @@ class ShardLinks:
             try:
                 self._take(route, frames)
             except Rejected as error:
-                with suppress(PeerUnreachable):
-                    self._link.send(route, encode(Refused(error.code, error.detail[:4096])))
+                send_refusal(self._link, route, error)
             if not was_admitted:
                 self._link.limiter.count_message(frames[0], joined=route in self._admitted)
 

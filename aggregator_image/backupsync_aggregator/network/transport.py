@@ -1,6 +1,5 @@
 """The ZeroMQ ROUTER socket and its sender, which never block on a peer."""
 
-import contextlib
 import socket
 from bisect import bisect_left, bisect_right
 from collections import deque
@@ -15,7 +14,7 @@ import zmq
 from msgspec import UNSET, structs
 
 from backupsync.errors import BackupSyncError
-from backupsync.protocol.wire.frames import Buffer, encode, largest_message
+from backupsync.protocol.wire.frames import Buffer, Rejected, encode, largest_message
 from backupsync.protocol.wire.messages import (
     WEIGHTS_CHUNK_BYTES,
     FromAggregator,
@@ -150,6 +149,12 @@ class Link:
             ) from error
 
 
+def send_refusal(link: Link, route: bytes, error: Rejected) -> None:
+    """Tell a peer that its message was refused, if it is reachable."""
+    with suppress(PeerUnreachable):
+        link.send(route, encode(Refused(error.code, error.detail[:4096])))
+
+
 def has_dual_stack() -> bool:
     """Whether one socket can listen on both IPv4 and IPv6; some nodes have IPv6 disabled."""
     return socket.has_dualstack_ipv6()
@@ -161,7 +166,7 @@ def _clear_path(path: str) -> None:
     try:
         if not exists(target.parent):
             target.parent.mkdir(parents=True, mode=0o700)
-        with contextlib.suppress(FileNotFoundError):
+        with suppress(FileNotFoundError):
             target.unlink()
     except OSError as error:
         raise CannotBind(f"endpoint ipc://{path}: {error}") from error
@@ -225,10 +230,9 @@ class Sender:
                     payload = zmq.Frame(data[offset : offset + size])
                     self._link.send(route, [*encode(WeightsChunk(index, offset)), payload])
 
-    def refuse(self, route: bytes, refused: Refused) -> None:
-        """Tell the peer with the ZeroMQ routing id `route` that its message was refused, if reachable."""
-        with suppress(PeerUnreachable):
-            self._link.send(route, encode(refused))
+    def refuse(self, route: bytes, error: Rejected) -> None:
+        """Tell a peer that its message was refused, if it is reachable."""
+        send_refusal(self._link, route, error)
 
     def lose(self, peer: Peer, detail: str) -> None:
         """Mark the peer as lost for the reason `detail`; nothing more is sent to it."""

@@ -2,18 +2,24 @@
 
 from collections.abc import Callable
 
+from msgspec import structs
+
 from backupsync.checkpoints.background_write import BackgroundWrite
 from backupsync.errors import BackupSyncError
 from backupsync.protocol.wire import shard_messages as shard
 from backupsync.protocol.wire.frames import Buffer
-from backupsync_aggregator.shard.state import CopiedState
+from backupsync_aggregator.checkpoints.serialization import copy_tensors
+from backupsync_aggregator.checkpoints.tensor_files import bytes_of
+from backupsync_aggregator.shard.state import ShardState
 
 
 class CopyServer:
     """Serves a shard's copy until `cancel`. The event loop calls it, and never waits for the storage."""
 
-    def __init__(self, copied: CopiedState, reply: Callable[[shard.Reply, Buffer | None], None]) -> None:
-        self._copied = copied
+    def __init__(self, state: ShardState, reply: Callable[[shard.Reply, Buffer | None], None]) -> None:
+        self._tensors = copy_tensors(state.tensors())
+        self._listing = state.list_state(snapshots=False)
+        self._writer = state.writer
         self._reply = reply
         self._write: BackgroundWrite[str] | None = None
         self._write_request = 0
@@ -27,12 +33,11 @@ class CopyServer:
         """Answer request `number`. A save only starts a write, and `advance` replies when that has ended."""
         match question:
             case shard.ListState():
-                tensors, scalars, groups = self._copied.list_state()
-                self._reply(shard.Reply(number, tensors=tensors, scalars=scalars, groups=groups), None)
-            case shard.Read():
-                self._reply(shard.Reply(number), self._copied.read(question))
+                self._reply(structs.replace(self._listing, request=number), None)
+            case shard.Read(key=key, offset=offset, size=size):
+                self._reply(shard.Reply(number), bytes_of(self._tensors[key])[offset : offset + size])
             case shard.Save():
-                self._write = self._copied.save(question)
+                self._write = self._writer.start(question.file, self._tensors)
                 self._write_request = number
 
     def advance(self) -> None:

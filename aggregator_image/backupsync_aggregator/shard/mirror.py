@@ -20,7 +20,7 @@ from backupsync_aggregator.shard.state import ShardState, transfer_pieces
 
 def state_messages(state: ShardState, *, copy: bool) -> Iterator[Sequence[Part]]:
     """Yield a primary's state for a mirror. Without `copy`, it must not change until that has it."""
-    for entry in state.list_state()[0]:
+    for entry in state.list_state().tensors:
         data = state.bytes_of(entry.name)
         changes = copy and not entry.name.startswith(("frozen.", "snapshot."))
         for offset, size in transfer_pieces(data):

@@ -10,6 +10,7 @@ from itertools import zip_longest
 from typing import Final, NamedTuple
 
 import torch
+from msgspec import structs
 
 from backupsync.errors import BackupSyncError
 from backupsync.protocol.wire import shard_messages as shard
@@ -213,7 +214,7 @@ class PartServer:
             case shard.Write():
                 self._state.write(message, payload)
             case shard.CopyState():
-                self.copy = CopyServer(self._state.copy(), self._shard.aggregator.send)
+                self.copy = CopyServer(self._state, self._shard.aggregator.send)
             case shard.ReleaseCopy():
                 self.release_copy()
             case shard.Request(question=shard.AskCopy(question=question)):
@@ -339,8 +340,7 @@ class PartServer:
             case shard.SquaredNorm():
                 return shard.Reply(number, squared_norm=self._state.squared_norm()), None
             case shard.ListState():
-                tensors, scalars, groups = self._state.list_state()
-                return shard.Reply(number, tensors=tensors, scalars=scalars, groups=groups), None
+                return structs.replace(self._state.list_state(), request=number), None
             case shard.Restore() | shard.ChangeRoles() | shard.ChangeOptimizer():
                 return shard.Reply(number, error=self._replace_state(question)), None
             case shard.Ping():

@@ -17,13 +17,12 @@ from backupsync.errors import CheckpointError
 from backupsync.protocol.wire import shard_messages as shard
 from backupsync.protocol.wire.chunked_array import ChunkedArray
 from backupsync.protocol.wire.frames import Buffer
-from backupsync.protocol.wire.messages import TensorEntry
 from backupsync.protocol.wire.schema import Schema
 from backupsync.protocol.wire.schema import chunks as split_bytes
 from backupsync.spec import JobSpec
 from backupsync.spec.store_urls import is_store_url
 from backupsync_aggregator.checkpoints.model_change_migration import migrate_roles
-from backupsync_aggregator.checkpoints.serialization import copy_tensors, restore, tensors_of
+from backupsync_aggregator.checkpoints.serialization import restore, tensors_of
 from backupsync_aggregator.checkpoints.tensor_files import Tensors, bytes_of, entry_of, write_tensors
 from backupsync_aggregator.program_code import OPTIMIZER_FILES
 from backupsync_aggregator.tensors.flat_storage import DTYPES, section_of
@@ -37,11 +36,6 @@ from backupsync_aggregator.tensors.job_optimizer import only_elementwise
 from backupsync_aggregator.tensors.model_state import ModelState
 from backupsync_aggregator.tensors.parallel import EarlyRead
 from backupsync_aggregator.tensors.update_plan import UpdatePlan
-
-_Scalars = dict[str, dict[str, object]]
-"""The optimizer state that is not tensors, by the position of its parameter or group."""
-_Listing = tuple[tuple[TensorEntry, ...], _Scalars, _Scalars]
-"""The name, shape and dtype of each tensor, the parameters' other state, and the groups' state."""
 
 
 class CheckpointWriter:
@@ -85,48 +79,16 @@ class CheckpointWriter:
         return digest
 
 
-class CopiedState:
-    """A copy of a shard's parameters and optimizer state, to write a checkpoint while training goes on."""
-
-    def __init__(
-        self,
-        tensors: Mapping[str, torch.Tensor],
-        scalars: _Scalars,
-        groups: _Scalars,
-        writer: CheckpointWriter,
-    ) -> None:
-        self._tensors = copy_tensors(tensors)
-        self._scalars = scalars
-        self._groups = groups
-        self._writer = writer
-
-    def list_state(self) -> _Listing:
-        """Return the name, shape and dtype of each copied tensor, and the non-tensor optimizer state."""
-        return _entries_of(self._tensors), self._scalars, self._groups
-
-    def read(self, message: shard.Read) -> Buffer:
-        """Return the requested byte range of one of the copied tensors, without copying it again."""
-        return bytes_of(self._tensors[message.key])[message.offset : message.offset + message.size]
-
-    def save(self, message: shard.Save) -> BackgroundWrite[str]:
-        """Start writing the copied state to a checkpoint file; the write's result is its SHA-256."""
-        return self._writer.start(message.file, self._tensors)
-
-
 class ShardState:
     """Holds a shard's slice of the model and optimizer, averages its gradients and steps the optimizer."""
 
     def __init__(
-        self,
-        spec: JobSpec,
-        threads: int,
-        writer: CheckpointWriter | None = None,
-        elementwise_threads: int = 0,
+        self, spec: JobSpec, threads: int, writer: CheckpointWriter, elementwise_threads: int
     ) -> None:
         self._spec = spec
         self._whole_tensor_threads = threads
         self._elementwise_threads = max(threads, elementwise_threads)
-        self._writer = writer or CheckpointWriter(None)
+        self.writer = writer
         self.wire = spec.aggregation.wire
         """The manifest's settings, with the dtype that the aggregator has chosen for the model."""
         self._pool = ThreadPoolExecutor(self._elementwise_threads)
@@ -135,7 +97,7 @@ class ShardState:
         """The tensors that the shard has been sent, until a command such as a restore or a step uses them."""
         self._snapshots: dict[str, Buffer] = {}
         self._readable: dict[str, torch.Tensor] | None = None
-        """The state's tensors under their keys in a checkpoint, cached until they change."""
+        """The result of `tensors`, until they change."""
         self._mean: GradientMean | None = None
 
     @property
@@ -143,6 +105,11 @@ class ShardState:
         if only_elementwise(self.model.optimizer):
             return self._elementwise_threads
         return self._whole_tensor_threads
+
+    @property
+    def _current_mean(self) -> GradientMean:
+        assert self._mean is not None, "the shard was asked to use the mean gradient before it had one"
+        return self._mean
 
     @property
     def mean_dtype(self) -> torch.dtype:
@@ -193,14 +160,13 @@ class ShardState:
         OPTIMIZER_FILES.expect(message.files)
         self.model.change_optimizer(message.optimizer)
 
-    def list_state(self) -> _Listing:
-        """Return each tensor's name, shape and dtype (snapshots too), and the non-tensor optimizer state."""
-        snapshots = [entry_of(key, torch.uint8, (len(data),)) for key, data in self._snapshots.items()]
-        return (*_entries_of(self._tensors()), *snapshots), self._scalars(), self.model.group_state()
-
-    def copy(self) -> CopiedState:
-        """Return a copy of the shard's parameters and optimizer state, for a background checkpoint write."""
-        return CopiedState(self._tensors(), self._scalars(), self.model.group_state(), self._writer)
+    def list_state(self, *, snapshots: bool = True) -> shard.Reply:
+        """Return the answer to `ListState`, without the number of its request."""
+        entries = [entry_of(key, tensor.dtype, tensor.shape) for key, tensor in self.tensors().items()]
+        if snapshots:
+            entries += [entry_of(key, torch.uint8, (len(data),)) for key, data in self._snapshots.items()]
+        _, scalars = self.model.optimizer_state()
+        return shard.Reply(0, tensors=tuple(entries), scalars=scalars, groups=self.model.group_state())
 
     def read(self, message: shard.Read) -> Buffer:
         """Return the requested byte range of one of the shard's tensors or snapshots, without a copy."""
@@ -208,11 +174,11 @@ class ShardState:
 
     def bytes_of(self, key: str) -> Buffer:
         """Return the bytes of the tensor or parameter snapshot that the shard holds as `key`, uncopied."""
-        return self._snapshots[key] if key in self._snapshots else bytes_of(self._tensors()[key])
+        return self._snapshots[key] if key in self._snapshots else bytes_of(self.tensors()[key])
 
     def save(self, message: shard.Save) -> str:
         """Write the shard's checkpoint file, and return its SHA-256 (hex). Raises CheckpointError."""
-        return self._writer.write(message.file, self._tensors())
+        return self.writer.write(message.file, self.tensors())
 
     def take_snapshot(self, message: shard.TakeSnapshot) -> None:
         """Keep the parameters or their average. Nothing is copied, as the next update writes elsewhere."""
@@ -240,7 +206,6 @@ class ShardState:
 
     def flatten_mean(self, send: Callable[[Buffer, bool], None]) -> torch.Tensor:
         """Compute the flat mean now, and `send` each finished piece, and whether it is the last."""
-        assert self._mean is not None
         flat = torch.empty(self.model.schema.gradient_elements, dtype=self.mean_dtype)
         data = bytes_of(flat)
         unsent = deque(transfer_pieces(data))
@@ -250,7 +215,7 @@ class ShardState:
                 offset, size = unsent.popleft()
                 send(data[offset : offset + size], not unsent)
 
-        self._mean.write_flat(flat, self._pool, self._threads, send_finished)
+        self._current_mean.write_flat(flat, self._pool, self._threads, send_finished)
         return flat
 
     def set_mean(self, terms: Sequence[shard.MeanTerm], chunks: Sequence[torch.Tensor]) -> None:
@@ -260,21 +225,15 @@ class ShardState:
 
     def squared_norm(self) -> float:
         """Return the squared 2-norm of this shard's slice of the mean gradient."""
-        assert self._mean is not None, (
-            "the shard was asked to use the mean gradient before it had computed it"
-        )
-        return self.model.squared_norm(self._mean, self._threads)
+        return self.model.squared_norm(self._current_mean, self._threads)
 
     def step(self, message: shard.Step, reads: Sequence[EarlyRead] = ()) -> shard.StepResult:
         """Step the optimizer, and call each of `reads` as soon as its range has been updated."""
-        assert self._mean is not None, (
-            "the shard was asked to use the mean gradient before it had computed it"
-        )
         assert message.iteration == self.model.updates, "the shard has missed an optimizer update"
         began = time.perf_counter()
         self._readable = None
         plan = UpdatePlan(0.0, message.groups, message.scale)
-        clipped_mean = copy.copy(self._mean)  # the reported norm is that before clipping
+        clipped_mean = copy.copy(self._current_mean)  # the reported norm is that before clipping
         self.model.step(clipped_mean, plan, self._take_overwritten(), self._threads, reads=reads)
         squared_norm = self.squared_norm() if message.report_norm else None
         self._mean = None
@@ -293,18 +252,11 @@ class ShardState:
         self._written = {}
         return written
 
-    def _tensors(self) -> dict[str, torch.Tensor]:
+    def tensors(self) -> dict[str, torch.Tensor]:
+        """Return the live tensors under their keys in a checkpoint."""
         if self._readable is None:
             self._readable = tensors_of(self.model)
         return self._readable
-
-    def _scalars(self) -> _Scalars:
-        _, scalars = self.model.optimizer_state()
-        return {position: dict(values) for position, values in scalars.items()}
-
-
-def _entries_of(tensors: Mapping[str, torch.Tensor]) -> tuple[TensorEntry, ...]:
-    return tuple(entry_of(key, tensor.dtype, tensor.shape) for key, tensor in tensors.items())
 
 
 def transfer_pieces(data: Buffer) -> list[tuple[int, int]]:

@@ -15,7 +15,7 @@ from backupsync.protocol.wire.frames import Buffer, Rejected, decode, encode, la
 from backupsync.protocol.wire.messages import Leave, ParameterOrder, RefusalCode, Refused
 from backupsync.spec import WireSpec
 from backupsync_aggregator.network.gradient_chunks import decode_chunk
-from backupsync_aggregator.network.transport import Link, Part, PeerUnreachable
+from backupsync_aggregator.network.transport import Link, Part, PeerUnreachable, send_refusal
 
 _BURST: Final = 64
 """The most messages from workers in a row before a shard checks for the aggregator's commands."""
@@ -179,8 +179,7 @@ def receive(link: Link, wire: WireSpec, servers: Sequence[WorkerServer]) -> None
             joined = False
             if attached_to:
                 _log.warning("the shard refused a message from a worker: %s", error)
-            with suppress(PeerUnreachable):
-                link.send(route, encode(Refused(error.code, error.detail[:4096])))
+            send_refusal(link, route, error)
         if not attached_to:
             link.limiter.count_message(frames[0], joined=joined)
 

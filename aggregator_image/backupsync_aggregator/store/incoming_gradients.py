@@ -126,8 +126,7 @@ class IncomingGradients:
 
     def expect_schema(self, member: MemberId, iteration: int, ticket: int, schema: Schema) -> None:
         """Expect the gradient of a worker's current `ticket`, of which nothing was sent yet, in `schema`."""
-        gradient = self._receiving.get(member)
-        if gradient is None or (gradient.iteration, gradient.ticket) != (iteration, ticket):
+        if (gradient := self._expected(member, iteration, ticket)) is None:
             return
         before = gradient.layout
         gradient.layout = GradientLayout(schema, self._wire)
@@ -139,8 +138,7 @@ class IncomingGradients:
 
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
         """Store a chunk of the current ticket's gradient or buffers. Raises Rejected if it is malformed."""
-        gradient = self._receiving.get(member)
-        if gradient is None or (gradient.iteration, gradient.ticket) != (chunk.iteration, chunk.ticket):
+        if (gradient := self._expected(member, chunk.iteration, chunk.ticket)) is None:
             self.discarded += 1
             return
         if isinstance(chunk, Buffers):
@@ -169,8 +167,7 @@ class IncomingGradients:
         `payload` has any buffers. A gradient for any but the worker's current ticket is incomplete, and not
         kept.
         """
-        gradient = self._receiving.get(member)
-        if gradient is None or (gradient.iteration, gradient.ticket) != (commit.iteration, commit.ticket):
+        if (gradient := self._expected(member, commit.iteration, commit.ticket)) is None:
             return False, True
         # The worker has already checked that what it wrote to shared memory is finite.
         memory = gradient.memory if commit.written else None
@@ -214,17 +211,26 @@ class IncomingGradients:
 
     def release(self, member: MemberId, ticket: int) -> None:
         """Free the gradient that a worker has finished sending for the mini-batch `ticket`."""
-        self._held.pop((member, ticket), None)
+        self._discard(self._held.pop((member, ticket), None))
 
     def abandon(self, member: MemberId, iteration: int, ticket: int) -> None:
         """Discard the partly received gradient of a mini-batch that the worker has given up."""
-        gradient = self._receiving.get(member)
-        if gradient is not None and (gradient.iteration, gradient.ticket) == (iteration, ticket):
-            del self._receiving[member]
+        if self._expected(member, iteration, ticket) is not None:
+            self._discard(self._receiving.pop(member))
 
     def leave(self, member: MemberId) -> None:
         """Discard a disconnected worker's partial gradient; any that it has sent in full are kept."""
-        self._receiving.pop(member, None)
+        self._discard(self._receiving.pop(member, None))
+
+    def _discard(self, gradient: IncomingGradient | None) -> None:
+        """Free what other processes hold of a gradient that this one forgets."""
+
+    def _expected(self, member: MemberId, iteration: int, ticket: int) -> IncomingGradient | None:
+        """Return the gradient that a worker is sending, unless that is of another mini-batch."""
+        gradient = self._receiving.get(member)
+        if gradient is None or (gradient.iteration, gradient.ticket) != (iteration, ticket):
+            return None
+        return gradient
 
     def _collect(self, _: MemberId, gradient: IncomingGradient, memory: SharedMemory | None, /) -> bool:
         """Set `gradient.flat` from the received chunks or shared `memory`; return whether it is complete."""
@@ -262,7 +268,7 @@ class IncomingGradients:
         gradient.pieces = None
         if memory is not None and pieces is None:
             return memoryview(memory.data)[gradient.layout.buffers]
-        return b"".join(pieces.chunks) if pieces is not None else b""
+        return pieces.joined() if pieces is not None else b""
 
     @staticmethod
     def _check_buffers(gradient: IncomingGradient) -> None:

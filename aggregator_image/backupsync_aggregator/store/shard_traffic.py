@@ -283,10 +283,8 @@ class ShardedGradients(IncomingGradients):
 
     def can_commit(self, member: MemberId, commit: Commit) -> bool:
         """Whether every shard has received its slice, or the gradient is late or unexpected."""
-        gradient = self._receiving.get(member)
-        if gradient is None or (gradient.iteration, gradient.ticket) != (commit.iteration, commit.ticket):
-            return True
-        return gradient.iteration < self._model.updates or self._has_arrived(gradient)
+        gradient = self._expected(member, commit.iteration, commit.ticket)
+        return gradient is None or gradient.iteration < self._model.updates or self._has_arrived(gradient)
 
     def _term(self, part: Contribution) -> shard.MeanTerm:
         """Return what the shards need to know to include an accepted gradient in the mean."""
@@ -302,19 +300,9 @@ class ShardedGradients(IncomingGradients):
         absent = tuple(trainable[position].name for position in gradient.absent)
         return shard.MeanTerm(gradient.serial, part.examples, part.scale, part.weight, absent, omitted)
 
-    def release(self, member: MemberId, ticket: int) -> None:
-        """Free a worker's fully sent gradient for the mini-batch `ticket`, here and on the shards."""
-        self._discard(self._held.pop((member, ticket), None))
-
-    def abandon(self, member: MemberId, iteration: int, ticket: int) -> None:
-        """Discard, also on the shards, the partial gradient of a mini-batch that the worker has given up."""
-        gradient = self._receiving.get(member)
-        if gradient is not None and (gradient.iteration, gradient.ticket) == (iteration, ticket):
-            self._discard(self._receiving.pop(member))
-
     def leave(self, member: MemberId) -> None:
         """End a worker's shard connection, and discard its gradients that are not complete."""
-        self._discard(self._receiving.pop(member, None))
+        super().leave(member)
         self._newest_serials.pop(member, None)
         if (gradient := self._resending.pop(member, None)) is not None:
             self.release(member, gradient.ticket)
