@@ -208,7 +208,7 @@ class StatusPublisher:
         metrics.raise_to(metrics.received_bytes, sources.link.received_bytes)
         metrics.raise_to(metrics.sent_bytes, sources.link.sent_bytes)
         if (store := sources.executor.store) is not None:
-            metrics.raise_to(metrics.discarded_chunks, store.gradients.discarded)
+            metrics.raise_to(metrics.discarded_chunks, store.gradients.discarded_chunks)
 
     def status(self, round_: AnyRound, now: float) -> AggregatorStatus:
         """Return the aggregator's current status."""

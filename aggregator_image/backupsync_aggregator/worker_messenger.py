@@ -84,7 +84,7 @@ class Messenger:
         self._send_frozen(peer, store)
         section = store.begin_evaluation(iteration) if earlier is None else store.repeat_evaluation(earlier)
         if store.shards is not None:
-            store.shards.send(peer.member, "ema", iteration, written=earlier is not None)
+            store.shards.send(peer.member, "ema", iteration, earlier=earlier is not None)
         self._sender.send_section(peer, "ema", iteration, section)
         self._sender.forget_version("ema")
         self._sender.send(peer, wire.Evaluate(iteration, store.parameters.averaged, store.rate.share_done()))

@@ -14,7 +14,7 @@ import zmq
 from msgspec.msgpack import Decoder
 
 from backupsync import errors
-from backupsync.protocol.wire.auth import AnyHello, Signed, aggregator_proof, matches, worker_proof
+from backupsync.protocol.wire.auth import AnyHello, Signed, aggregator_proof, matches, peer_proof
 from backupsync.protocol.wire.frames import Buffer
 from backupsync.protocol.wire.messages import Challenge, Message, RefusalCode, Refused, Welcome
 from backupsync.protocol.zmq_client import Address, ConnectionLost, Link, curve_key, resolve
@@ -86,7 +86,7 @@ class Connector(Generic[M]):
             link.send(hello)
             challenge, _ = expect(link, Challenge, self.answer_seconds, check)
             self._check_epoch(challenge)
-            link.send(proof(worker_proof(self._key, hello, challenge)))
+            link.send(proof(peer_proof(self._key, hello, challenge)))
             answer, _ = expect(link, welcome, self.answer_seconds, check)
             self._check_welcome(hello, challenge, answer)
         except BaseException:

@@ -19,7 +19,7 @@ import zmq
 from backupsync.protocol.control_api import AggregatorStatus, Desired, DesiredMember
 from backupsync.protocol.launch_config import AggregatorLaunch, control_token, to_environment
 from backupsync.protocol.wire import ddp_messages as wire
-from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.auth import peer_proof
 from backupsync.protocol.wire.frames import decode, encode
 from backupsync.protocol.wire.messages import PROTOCOL, Challenge, Message
 from backupsync.runtime.process import require_open_files
@@ -42,7 +42,7 @@ class Peer:
         self._socket.rcvtimeo = 1000 * _TIMEOUT_SECONDS
         self._socket.connect(launch.endpoint)
         self.send(hello := wire.RankHello(launch.uid, rank, 1, PROTOCOL, os.urandom(32)))
-        self.send(proof(worker_proof(launch.key(), hello, self._expect(Challenge))))
+        self.send(proof(peer_proof(launch.key(), hello, self._expect(Challenge))))
         self._expect(wire.RankWelcome)
 
     def send(self, message: Message) -> None:

@@ -10,7 +10,7 @@ import zmq
 from zmq.utils import z85
 
 from backupsync.protocol.wire import messages as wire
-from backupsync.protocol.wire.auth import aggregator_proof, derive_key, worker_proof
+from backupsync.protocol.wire.auth import aggregator_proof, derive_key, peer_proof
 from backupsync.protocol.wire.frames import FROM_AGGREGATOR, decode, encode
 from backupsync.protocol.wire.schema import Schema, chunks
 from backupsync.protocol.wire.shared_memory import map_readable, map_writable
@@ -103,7 +103,7 @@ class ScriptedPeer:
         self.send(self.hello)
         challenge = self.expect(wire.Challenge)
         self.expected_mac = aggregator_proof(self.key, self.hello, challenge)
-        self.send(wire.Proof(worker_proof(self.key, self.hello, challenge), self.entries))
+        self.send(wire.Proof(peer_proof(self.key, self.hello, challenge), self.entries))
 
     def join(self) -> wire.Welcome:
         """Join, and send the initial state when asked."""
@@ -121,7 +121,7 @@ class ScriptedPeer:
         """Try to join and return the refusal."""
         self.send(self.hello)
         while isinstance(answer := self.receive(), wire.Challenge):
-            self.send(wire.Proof(worker_proof(self.key, self.hello, answer), self.entries))
+            self.send(wire.Proof(peer_proof(self.key, self.hello, answer), self.entries))
         assert isinstance(answer, wire.Refused), answer
         return answer
 

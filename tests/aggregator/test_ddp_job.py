@@ -9,7 +9,7 @@ from backupsync import reasons
 from backupsync.analysis.untrained import Untrained
 from backupsync.protocol.control_api import JobOutcome, LiveSettings
 from backupsync.protocol.wire import ddp_messages as wire
-from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.auth import peer_proof
 from backupsync.protocol.wire.frames import decode, encode
 from backupsync.protocol.wire.messages import PROTOCOL, Challenge, Refused
 from backupsync.report import from_trace
@@ -27,7 +27,7 @@ class Rank:
         self.socket.rcvtimeo = int(DEADLINE * 1000)
         self.socket.connect(aggregator.launch.endpoint)
         self.send(hello := wire.RankHello(UID, rank, attempt, protocol, bytes(32)))
-        self.send(wire.RankProof(worker_proof(key, hello, self.expect(Challenge))))
+        self.send(wire.RankProof(peer_proof(key, hello, self.expect(Challenge))))
         self.answer = self.expect(wire.RankWelcome | Refused)
 
     def send(self, message):

@@ -126,7 +126,7 @@ def test_unexpected_chunks_are_discarded_and_counted():
     for iteration, ticket in ((2, 7), (3, 8)):
         inbound.put(MEMBER, wire.Chunk(iteration, ticket, 0), bytes(CHUNK))
     inbound.put(MemberId(0, 2), wire.Chunk(3, 7, 0), bytes(CHUNK))
-    assert inbound.discarded == 4
+    assert inbound.discarded_chunks == 4
     assert inbound.commit(MEMBER, commit(), None) == (False, True)
 
 
@@ -236,7 +236,7 @@ def test_buffers_may_arrive_in_chunks_before_the_commit():
     inbound.expect(MEMBER, 3, 7)
     send(inbound, bytes(12000))
     inbound.put(MEMBER, wire.Buffers(3, 6, 0), bytes(192))
-    assert inbound.discarded == 1, "the chunks of ticket 6 were not requested"
+    assert inbound.discarded_chunks == 1, "the chunks of ticket 6 were not requested"
     inbound.put(MEMBER, wire.Buffers(3, 7, 0), bytes(64) + MASK + bytes(120))
     assert inbound.commit(MEMBER, commit(apart=True), None) == (True, True)
     assert bytes(inbound.held(MEMBER, 7).buffers)[64:72] == MASK

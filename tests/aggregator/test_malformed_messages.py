@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from backupsync.protocol.wire import messages as wire
-from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.auth import peer_proof
 from backupsync.protocol.wire.frames import FrameError, decode_from_worker, encode
 from backupsync.protocol.wire.schema import chunks
 from backupsync_aggregator.network.connection_limits import WARNINGS_PER_MINUTE
@@ -246,7 +246,7 @@ def test_a_corrupted_join_is_survived_and_only_a_valid_proof_admits(training, jo
         peer.send(peer.hello)
         while not isinstance(challenge := peer.expect(wire.Challenge), wire.Challenge):
             pass
-        proof = wire.Proof(worker_proof(peer.key, peer.hello, challenge), peer.entries)
+        proof = wire.Proof(peer_proof(peer.key, peer.hello, challenge), peer.entries)
         for frames in data.draw(st.composite(mangled)([[bytes(f) for f in encode(proof)]])):
             peer.send_raw(frames)
         answers = fence(peer)

@@ -9,7 +9,7 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from backupsync.protocol.wire.auth import aggregator_proof, derive_key, matches, worker_proof
+from backupsync.protocol.wire.auth import aggregator_proof, derive_key, matches, peer_proof
 from backupsync.protocol.wire.frames import decode_from_worker, encode
 from backupsync.protocol.wire.messages import (
     Assign,
@@ -108,7 +108,7 @@ class ScriptedAggregator:
         while isinstance(proof, Hello):
             hello, challenge = self.challenge(proof, epoch)
             proof = self.receive((Hello, Proof))
-        assert matches(worker_proof(self.key, hello, challenge), proof.mac)
+        assert matches(peer_proof(self.key, hello, challenge), proof.mac)
         self.schema = Schema(proof.schema)
         assert self.schema.hash == hello.schema_hash
         self.epoch = epoch

@@ -7,7 +7,7 @@ import zmq
 from torch import nn
 
 from backupsync.errors import BackupSyncError, Refused
-from backupsync.protocol.wire.auth import aggregator_proof, matches, worker_proof
+from backupsync.protocol.wire.auth import aggregator_proof, matches, peer_proof
 from backupsync.protocol.wire.frames import MAX_HEADER_BYTES
 from backupsync.protocol.wire.messages import (
     Challenge,
@@ -152,10 +152,10 @@ def test_the_proof_covers_every_field_of_the_hello(aggregator, start):
     hello, challenge = aggregator.greet()
     proof = aggregator.receive(Proof)
     other = Hello(**{f: getattr(hello, f) for f in hello.__struct_fields__} | {"rank": 2})
-    assert matches(worker_proof(aggregator.key, hello, challenge), proof.mac)
-    assert not matches(worker_proof(aggregator.key, other, challenge), proof.mac)
+    assert matches(peer_proof(aggregator.key, hello, challenge), proof.mac)
+    assert not matches(peer_proof(aggregator.key, other, challenge), proof.mac)
     again = Challenge(secrets.token_bytes(32), 1)
-    assert not matches(worker_proof(aggregator.key, hello, again), proof.mac)
+    assert not matches(peer_proof(aggregator.key, hello, again), proof.mac)
     aggregator.send(Welcome(aggregator_proof(aggregator.key, hello, challenge), 1, 0, False))
     finish(aggregator, worker)
 

@@ -114,10 +114,9 @@ class GradientLayout:
         sizes = [slot.size * item_bytes for slot in schema.gradient]
         self.gradient_bytes = sum(sizes)
         self.buffer_bytes = schema.section_bytes(schema.buffer_section)
-        self.stretches = shared_ranges(sizes)
+        self.shared_gradient = shared_ranges(sizes)
         """The flat gradient's ranges in shared memory, with gaps because large tensors are page-aligned."""
-        self.buffers = slice(*shared_buffers(schema, item_bytes))
-        """The byte range of the model's buffers in the shared memory that a worker writes its gradient to."""
+        self.shared_buffers = slice(*shared_buffers(schema, item_bytes))
         self._chunk_bytes = wire.chunk_bytes
         self._chunks = dict(gradient_chunks(sizes, wire.chunk_bytes))
 
@@ -125,7 +124,7 @@ class GradientLayout:
         """Return an empty collector for the chunks of one worker's gradient."""
         return Assembly(self.gradient_bytes, self._chunk_bytes, self._chunks)
 
-    def buffer_pieces(self) -> Assembly:
+    def buffers(self) -> Assembly:
         """Return an empty collector for the chunks of model buffers that a worker sends separately."""
         return Assembly(self.buffer_bytes, self._chunk_bytes)
 

@@ -93,10 +93,10 @@ class ShardState:
         """The manifest's settings, with the dtype that the aggregator has chosen for the model."""
         self._pool = ThreadPoolExecutor(self._elementwise_threads)
         self._model: ModelState | None = None
-        self._written: dict[str, torch.Tensor] = {}
-        """The tensors that the shard has been sent, until a command such as a restore or a step uses them."""
+        self._received: dict[str, torch.Tensor] = {}
+        """The tensors of `Write` messages, until a command such as a restore or a step uses them."""
         self._snapshots: dict[str, Buffer] = {}
-        self._readable: dict[str, torch.Tensor] | None = None
+        self._tensors: dict[str, torch.Tensor] | None = None
         """The result of `tensors`, until they change."""
         self._mean: GradientMean | None = None
 
@@ -132,16 +132,16 @@ class ShardState:
     def write(self, message: shard.Write, payload: Buffer | None) -> None:
         """Store a received piece of a tensor, for a later command such as `restore` to use."""
         entry = message.tensor
-        if entry.name not in self._written:
-            self._written[entry.name] = torch.zeros(entry.shape, dtype=DTYPES[entry.dtype])
+        if entry.name not in self._received:
+            self._received[entry.name] = torch.zeros(entry.shape, dtype=DTYPES[entry.dtype])
         if payload is not None:
-            bytes_of(self._written[entry.name])[message.offset : message.offset + len(payload)] = payload
+            bytes_of(self._received[entry.name])[message.offset : message.offset + len(payload)] = payload
 
     def restore(self, message: shard.Restore) -> None:
         """Replace the state with the tensors that have arrived through `write`. Raises BackupSyncError."""
-        tensors = self._take_written()
+        tensors = self._take_received()
         self._model = None
-        self._readable = None
+        self._tensors = None
         self._snapshots = {
             key: bytes_of(tensor) for key, tensor in tensors.items() if key.startswith("snapshot.")
         }
@@ -151,12 +151,12 @@ class ShardState:
 
     def change_roles(self, message: shard.ChangeRoles) -> None:
         """Convert the state after a change of which tensors are trained or frozen. Raises BackupSyncError."""
-        self._readable = None
-        self._model = migrate_roles(self.model, Schema(message.schema), self._take_written(), message.groups)
+        self._tensors = None
+        self._model = migrate_roles(self.model, Schema(message.schema), self._take_received(), message.groups)
 
     def change_optimizer(self, message: shard.ChangeOptimizer) -> None:
         """Continue with the edited optimizer of a resumed job. Raises BackupSyncError."""
-        self._readable = None
+        self._tensors = None
         OPTIMIZER_FILES.expect(message.files)
         self.model.change_optimizer(message.optimizer)
 
@@ -194,7 +194,7 @@ class ShardState:
     def take_earlier(self) -> memoryview:
         """Take the earlier moving section that the aggregator has sent to repeat an evaluation."""
         schema = self.model.schema
-        tensors = {key.removeprefix(shard.EARLIER): value for key, value in self._take_written().items()}
+        tensors = {key.removeprefix(shard.EARLIER): value for key, value in self._take_received().items()}
         return section_of(schema, schema.moving, tensors)
 
     def average(self, terms: Sequence[shard.MeanTerm], chunks: Sequence[Sequence[torch.Tensor]]) -> None:
@@ -231,7 +231,7 @@ class ShardState:
         """Step the optimizer, and call each of `reads` as soon as its range has been updated."""
         assert message.iteration == self.model.updates, "the shard has missed an optimizer update"
         began = time.perf_counter()
-        self._readable = None
+        self._tensors = None
         plan = UpdatePlan(0.0, message.groups, message.scale)
         clipped_mean = copy.copy(self._current_mean)  # the reported norm is that before clipping
         self.model.step(clipped_mean, plan, self._take_overwritten(), self._threads, reads=reads)
@@ -241,22 +241,22 @@ class ShardState:
 
     def _take_overwritten(self) -> Mapping[int, torch.Tensor]:
         """Take the values that the program wrote directly into trainable tensors, by tensor index."""
-        written = self._take_written()
+        written = self._take_received()
         if not written:
             return {}
         keys = (f"written.{entry.name}" for entry in self.model.schema.trainable)
         return {position: written[key] for position, key in enumerate(keys) if key in written}
 
-    def _take_written(self) -> dict[str, torch.Tensor]:
-        written = self._written
-        self._written = {}
-        return written
+    def _take_received(self) -> dict[str, torch.Tensor]:
+        received = self._received
+        self._received = {}
+        return received
 
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return the live tensors under their keys in a checkpoint."""
-        if self._readable is None:
-            self._readable = tensors_of(self.model)
-        return self._readable
+        if self._tensors is None:
+            self._tensors = tensors_of(self.model)
+        return self._tensors
 
 
 def transfer_pieces(data: Buffer) -> list[tuple[int, int]]:

@@ -34,7 +34,7 @@ class Connection:
     """The iteration of the compressed parameters last sent, from which deltas start; None if none."""
     order: ParameterOrder | None = None
     """The order in which the worker needs the parameters, if its forward pass overlaps their arrival."""
-    discarded: int = -1
+    last_discarded: int = -1
     """The highest serial that the aggregator has discarded. Chunks up to it are ignored."""
     closing: bool = False
     """Whether the connection ends once the worker has connected, and has got its queued messages."""
@@ -95,7 +95,7 @@ class WorkerServer:
         self._gradients.pop(command.serial, None)
         if command.connection is not None:
             connection = self.connection(command.connection)
-            connection.discarded = max(connection.discarded, command.serial)
+            connection.last_discarded = max(connection.last_discarded, command.serial)
 
     def gradient(self, serial: int) -> list[torch.Tensor]:
         """Return the received arrays of gradient `serial` in order; empty if none of it is on this shard."""
@@ -145,7 +145,7 @@ class WorkerServer:
         if isinstance(chunk, ParameterOrder):
             self._attached[route].order = chunk
             return
-        if chunk.serial <= self._attached[route].discarded:
+        if chunk.serial <= self._attached[route].last_discarded:
             return
         decoded = decode_chunk(self._wire(), chunk, payload)
         size = decoded.elements

@@ -51,8 +51,8 @@ class IncomingGradient:
     """The gradient's norm before clipping, as reported by its worker."""
     metrics: dict[str, float] = field(default_factory=dict)
     metric_weights: dict[str, float] = field(default_factory=dict)
-    pieces: Assembly | None = None
-    """The chunks of the model's buffers, if the worker sends them ahead of its COMMIT."""
+    buffer_chunks: Assembly | None = None
+    """Only if the worker sends the buffers ahead of its COMMIT."""
     buffers: Buffer | None = None
     """The model's buffers that came with the gradient; None if they are unchanged."""
     first_buffers: BufferCopy | None = None
@@ -78,8 +78,8 @@ class IncomingGradients:
         self, schema: Schema, wire: WireSpec, buffers_are_valid: Callable[[Buffer], bool], threads: int = 1
     ) -> None:
         self._checkers = ThreadPoolExecutor(threads - 1, "check") if threads > 1 else None
-        self.discarded = 0
-        """The number of chunks that were ignored, because they were not of their worker's current ticket."""
+        self.discarded_chunks = 0
+        """The chunks that were not of their worker's current ticket."""
         self._wire = schema.wire_for(wire)
         self._buffers_are_valid = buffers_are_valid
         self._own_buffers: Callable[[], torch.Tensor] | None = None
@@ -90,8 +90,7 @@ class IncomingGradients:
         self._layout = GradientLayout(schema, wire)
         self._receiving: dict[MemberId, IncomingGradient] = {}
         self._held: dict[tuple[MemberId, int], IncomingGradient] = {}
-        self._written: WeakKeyDictionary[SharedMemory, ChunkedArray[torch.Tensor]] = WeakKeyDictionary()
-        """Cached tensor views of each worker's shared memory."""
+        self._shared_views: WeakKeyDictionary[SharedMemory, ChunkedArray[torch.Tensor]] = WeakKeyDictionary()
 
     @property
     def largest_payload(self) -> int:
@@ -130,7 +129,7 @@ class IncomingGradients:
             return
         before = gradient.layout
         gradient.layout = GradientLayout(schema, self._wire)
-        gradient.pieces = None
+        gradient.buffer_chunks = None
         if [entry.name for entry in schema.trainable] != [entry.name for entry in before.schema.trainable]:
             gradient.assembly = gradient.layout.gradient()
             gradient.chunks.clear()
@@ -139,12 +138,12 @@ class IncomingGradients:
     def put(self, member: MemberId, chunk: Chunk | Buffers, payload: Buffer | None) -> None:
         """Store a chunk of the current ticket's gradient or buffers. Raises Rejected if it is malformed."""
         if (gradient := self._expected(member, chunk.iteration, chunk.ticket)) is None:
-            self.discarded += 1
+            self.discarded_chunks += 1
             return
         if isinstance(chunk, Buffers):
-            if gradient.pieces is None:
-                gradient.pieces = gradient.layout.buffer_pieces()
-            gradient.pieces.put(chunk.offset, payload)
+            if gradient.buffer_chunks is None:
+                gradient.buffer_chunks = gradient.layout.buffers()
+            gradient.buffer_chunks.put(chunk.offset, payload)
             return
         decoded = decode_chunk(self._wire, chunk, require_payload(payload))
         length = decoded.elements * self._dtype.itemsize
@@ -264,11 +263,11 @@ class IncomingGradients:
 
     def _separate_buffers(self, gradient: IncomingGradient, memory: SharedMemory | None) -> Buffer:
         """Return the buffers that came in chunks or shared `memory`; empty if none have arrived."""
-        pieces = gradient.pieces
-        gradient.pieces = None
-        if memory is not None and pieces is None:
-            return memoryview(memory.data)[gradient.layout.buffers]
-        return pieces.joined() if pieces is not None else b""
+        buffer_chunks = gradient.buffer_chunks
+        gradient.buffer_chunks = None
+        if memory is not None and buffer_chunks is None:
+            return memoryview(memory.data)[gradient.layout.shared_buffers]
+        return buffer_chunks.joined() if buffer_chunks is not None else b""
 
     @staticmethod
     def _check_buffers(gradient: IncomingGradient) -> None:
@@ -290,9 +289,9 @@ class IncomingGradients:
                 gradient.buffers = None if gradient.buffers is None else bytes(gradient.buffers)
 
     def _in_memory(self, memory: SharedMemory, layout: GradientLayout) -> ChunkedArray[torch.Tensor]:
-        if (flat := self._written.get(memory)) is None:
+        if (flat := self._shared_views.get(memory)) is None:
             written = memoryview(memory.data)
-            stretches = (written[begin:end] for begin, end in layout.stretches)
-            flat = ChunkedArray([torch.frombuffer(stretch, dtype=self._dtype) for stretch in stretches])
-            self._written[memory] = flat
+            ranges = (written[begin:end] for begin, end in layout.shared_gradient)
+            flat = ChunkedArray([torch.frombuffer(data, dtype=self._dtype) for data in ranges])
+            self._shared_views[memory] = flat
         return flat

@@ -21,6 +21,7 @@ from backupsync.spec.store_urls import is_store_url
 from backupsync_aggregator.checkpoints.file_sizes import optimizer_state_bytes
 from backupsync_aggregator.checkpoints.serialization import state_dtype
 from backupsync_aggregator.store.sharded_model import divide
+from backupsync_aggregator.tensors.compression import KEPT_DELTAS
 from backupsync_aggregator.tensors.job_optimizer import job_optimizer, only_elementwise, only_from_torch
 
 CPU_PROCESS_BYTES: Final = 192 * MEBIBYTE
@@ -44,8 +45,8 @@ FRAGMENTATION: Final = 1.05
 TINY_BYTES: Final = 80 * MEBIBYTE
 """No warning is needed for tensors that fit into the chart's 256Mi, beside the process's 172Mi."""
 _ROUNDING_MEBIBYTES: Final = 16
-_KEPT_DELTAS: Final = 4
-"""Three compressed updates are kept for workers that are behind, and one is being computed."""
+_DELTAS: Final = KEPT_DELTAS + 1
+"""One more compressed update is being computed."""
 _WHOLE_TENSOR_COPIES: Final = 2
 """An optimizer that updates whole tensors needs the largest twice: for the mean and for the update."""
 
@@ -233,7 +234,7 @@ def _sizes(
         gradients=workers * gradient,
         mean=mean if spec.has_mirrors else 0,
         quantized=parameters if wire.compresses else 0,
-        deltas=_KEPT_DELTAS * delta if wire.compresses else 0,
+        deltas=_DELTAS * delta if wire.compresses else 0,
         master_weights=_master_bytes(entry for entry in stepped if entry.dtype in ("bfloat16", "float16")),
         optimizer=round(sum(elements(entry) * optimizer_bytes[entry.name] for entry in stepped)),
         moving_average=_master_bytes(stepped) if has_average else 0,

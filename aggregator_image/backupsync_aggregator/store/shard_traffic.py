@@ -108,15 +108,11 @@ class WorkerConnections:
         iteration: int,
         *,
         exact: bool = False,
-        written: bool = False,
+        earlier: bool = False,
     ) -> None:
-        """Make every shard send a worker its slice of a section; `exact` turns compression off.
-
-        With `written`, they send the earlier parameters that the aggregator has written, to repeat an
-        evaluation.
-        """
+        """Make every shard send a worker its slice of a section. See `SendParameters` for the options."""
         self._links.command(
-            shard.SendParameters(self._connections[member], section, iteration, exact, written)
+            shard.SendParameters(self._connections[member], section, iteration, exact, written=earlier)
         )
 
     def disconnect(self, member: MemberId, *, confirm: bool = False) -> None:

@@ -15,7 +15,7 @@ from backupsync.protocol.wire.quantization import DeltaForm, apply_delta, encode
 from backupsync.protocol.wire.schema import Schema, chunks
 
 _FLOAT32_BYTES: Final = 4
-_KEPT: Final = 3
+KEPT_DELTAS: Final = 3
 """The deltas kept for workers that are behind. Four 8-bit ones are as large as the full parameters."""
 
 
@@ -38,18 +38,20 @@ class QuantizedParameters:
     def __init__(self, schema: Schema, chunk_bytes: int, moving: Buffer, form: DeltaForm = "change") -> None:
         self._form = form
         trainable = schema.moving[: len(schema.trainable)]
-        self._rounded = schema.section_bytes(
+        self._quantized_bytes = schema.section_bytes(
             tuple(takewhile(lambda slot: slot.entry.dtype == "float32", trainable))
         )
         starts = [slot.offset // _FLOAT32_BYTES for slot in trainable]
         cuts: list[int] = []
-        for at, size in chunks(self._rounded, chunk_bytes):
+        for at, size in chunks(self._quantized_bytes, chunk_bytes):
             begin = at // _FLOAT32_BYTES
             sizes = piece_sizes(begin, (at + size) // _FLOAT32_BYTES, starts)
             cuts += [_FLOAT32_BYTES * cut for cut in accumulate(sizes[:-1], initial=begin)]
-        cuts += [self._rounded + at for at, _ in chunks(len(moving) - self._rounded, chunk_bytes)]
+        cuts += [
+            self._quantized_bytes + at for at, _ in chunks(len(moving) - self._quantized_bytes, chunk_bytes)
+        ]
         self._whole = [SentChunk(at, bytes(moving[at:end])) for at, end in pairwise([*cuts, len(moving)])]
-        self._changes: deque[list[SentChunk]] = deque(maxlen=_KEPT)
+        self._changes: deque[list[SentChunk]] = deque(maxlen=KEPT_DELTAS)
 
     def follow(self, moving: Buffer) -> None:
         """After an update, encode the delta that brings the workers' copy closest to the exact `moving`."""
@@ -57,7 +59,7 @@ class QuantizedParameters:
         change = []
         for at, before, _ in self._whole:
             exact = moving[at : at + len(before)]
-            if at < self._rounded:
+            if at < self._quantized_bytes:
                 packed = encode_delta(before, exact, self._form)
                 whole.append(SentChunk(at, apply_delta(before, packed, self._form)))
                 change.append(SentChunk(at, packed, self._form))

@@ -189,18 +189,18 @@ class GradientMean:
             torch.lerp(*pair, self._weights[1], out=_cut(mean, begin - start, end - start))
 
     def _weighted_sum(self, total: torch.Tensor, casts: torch.Tensor, start: int, stop: int) -> None:
-        written = bool(self._gradients[0].absent)
-        if written:
+        has_sum = bool(self._gradients[0].absent)
+        if has_sum:
             total.zero_()
         for gradient, weight, gaps in zip(self._gradients, self._weights, self._gaps, strict=True):
             for begin, end in _outside(gaps, start, stop):
                 for first, last, part in gradient.flat.between(begin, end):
                     place = _cut(total, first - start, last - start)
-                    if written:
+                    if has_sum:
                         place.add_(_widened(part, casts), alpha=weight)
                     else:
                         torch.mul(_widened(part, place), weight, out=place)
-            written = True
+            has_sum = True
 
     def _gaps_of(self, gradient: WeightedGradient) -> list[tuple[int, int]]:
         """Return the sorted ranges of a flat gradient whose tensor's `.grad` was None."""

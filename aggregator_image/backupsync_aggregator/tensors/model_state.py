@@ -72,8 +72,8 @@ class ModelState:
     ) -> None:
         if not spec.aggregation.shard_replicas:  # a shard has only slices; its aggregator checks the model
             check_training(spec.training, schema, spec.aggregation.outer_optimizer)
-        self._local = spec.aggregation.steps > 1
-        """With local steps, workers apply the schedule and clip, and send differences, not gradients."""
+        self._has_local_steps = spec.aggregation.steps > 1
+        """If so, workers apply the schedule and clip, and send differences, not gradients."""
         self.schema = schema
         self.spec = spec
         self.program_optimizer = program_optimizer
@@ -82,10 +82,10 @@ class ModelState:
         """The hashes of earlier schemas. A new worker builds the original model, and so may join with one."""
         self.updates = 0
         self._pool = ThreadPoolExecutor(thread_name_prefix="update")
-        self._split = schema.section_bytes(schema.moving[: len(schema.trainable)])
+        self._trainable_bytes = schema.section_bytes(schema.moving[: len(schema.trainable)])
         self._frozen = copy_in(frozen)
         given = copy_in(moving)
-        self.buffers = BufferState(schema, given[self._split :], local_steps=self._local)
+        self.buffers = BufferState(schema, given[self._trainable_bytes :], local_steps=self._has_local_steps)
         self.masters = self._store()
         self.masters.load(given)
         self.average = self._store() if spec.training.ema_decay is not None else None
@@ -95,7 +95,7 @@ class ModelState:
         self.rate = LearningRate(
             spec.training, spec.reference_workers, spec.aggregation.steps, program_optimizer
         )
-        self._memory = PagePool(self._split + len(self.buffers.section))
+        self._pages = PagePool(self._trainable_bytes + len(self.buffers.section))
         self._scratch: list[ScratchBuffer] = []
         """Each update thread's memory for pieces of the mean gradient."""
         self._scratch_dtype = torch.float32
@@ -121,7 +121,7 @@ class ModelState:
                     f"the model's initial {name} tensors have {size} bytes, expected {wanted}"
                 )
         state = cls(schema, spec, moving, frozen, program_optimizer)
-        if state._local or spec.aggregation.wire.compresses:
+        if state._has_local_steps or spec.aggregation.wire.compresses:
             refuse_infinite(state.masters.infinite(), spec)
         return state
 
@@ -140,7 +140,7 @@ class ModelState:
 
     def share(self) -> None:
         """Keep the parameters for workers in shared memory from now on, so that local ones can map them."""
-        self._memory = PagePool(self._split + len(self.buffers.section), shared=True)
+        self._pages = PagePool(self._trainable_bytes + len(self.buffers.section), shared=True)
         self._publish_next()
 
     @property
@@ -161,10 +161,10 @@ class ModelState:
         """Return the parameter bytes to evaluate: the EMA if there is one, with the current buffers."""
         if self.average is None:
             return self._published
-        page = self._memory.take()
+        page = self._pages.take()
         self.average.store(page.section)
         self._append_buffers(page)
-        return self._memory.publish(page)
+        return self._pages.publish(page)
 
     def digest(self) -> str:
         """Return the SHA-256 (hex) of the moving section without program state, which may hold times."""
@@ -216,7 +216,7 @@ class ModelState:
             squares.append(mean.square(step.piece.parts, scratch))
 
         self._use_dtype_of(mean)
-        run_in_order(add_square, self._stepper.steps, self._pool, self._scratch_for(threads))
+        run_in_order(add_square, self._stepper.pieces, self._pool, self._scratch_for(threads))
         return math.fsum(squares)  # which is exact, and so the same in any order
 
     def step(
@@ -240,7 +240,7 @@ class ModelState:
             mean.largest = self.spec.training.clip_mean_value
             self._stepper.set(plan.groups)
         decay = self._decay()
-        masks = self.averaged and self._masks
+        masks = self.averaged and self._has_infinite_masks
         is_coupled = self.optimizer.couples_tensors
 
         def apply(step: OptimizerPiece, scratch: ScratchBuffer) -> None:
@@ -304,7 +304,8 @@ class ModelState:
         self.quantized = self._quantize(quantized)
 
     def _check_keys(self, states: Mapping[int, Mapping[str, Any]]) -> None:
-        scheduled = () if self._local else self.rate.at(0, 1).groups  # a scheduled momentum needs state
+        # A scheduled momentum needs state.
+        scheduled = () if self._has_local_steps else self.rate.at(0, 1).groups
         for position, needed in enumerate(
             trial_states(self.optimizer, self.schema.trainable, scheduled) or ()
         ):
@@ -326,7 +327,7 @@ class ModelState:
         return [slot_view(self._frozen, slot) for slot in self.schema.frozen]
 
     @cached_property
-    def _masks(self) -> bool:
+    def _has_infinite_masks(self) -> bool:
         return bool(self.masters.infinite())
 
     def _decay(self) -> float:
@@ -343,11 +344,11 @@ class ModelState:
     ) -> None:
         """Apply `change` piece by piece and publish the result, in place if nothing refers to the old."""
         self._published = memoryview(b"")
-        page = self._memory.take()
+        page = self._pages.take()
         self.masters.move_into(page.section)
-        published = self._memory.publish(page)
-        steps, steps_needed = self._order_steps(reads)
-        unread = deque(zip(steps_needed, reads, strict=True))
+        published = self._pages.publish(page)
+        pieces, pieces_needed = self._order_pieces(reads)
+        unread = deque(zip(pieces_needed, reads, strict=True))
 
         def update(step: OptimizerPiece, scratch: ScratchBuffer) -> None:
             with torch.no_grad():
@@ -355,32 +356,32 @@ class ModelState:
                 change(step, scratch)
                 self.masters.round_into(page.section, step.piece)
 
-        def serve_reads(steps_done: int) -> None:
-            while unread and unread[0][0] <= steps_done:
+        def serve_reads(pieces_done: int) -> None:
+            while unread and unread[0][0] <= pieces_done:
                 _, read = unread.popleft()
                 read.receive(published[read.offset : read.offset + read.size])
 
-        run_in_order(update, steps, self._pool, self._scratch_for(threads), serve_reads)
+        run_in_order(update, pieces, self._pool, self._scratch_for(threads), serve_reads)
         self.buffers.fit(rescaled, self.masters.views.__getitem__)
         self._append_buffers(page)
         self._published = published
         self._shared_memory = page.shared
 
-    def _order_steps(self, reads: Sequence[EarlyRead]) -> tuple[list[OptimizerPiece], list[int]]:
+    def _order_pieces(self, reads: Sequence[EarlyRead]) -> tuple[list[OptimizerPiece], list[int]]:
         """Return the pieces in the order of `reads`, and how many must be done before each read."""
-        steps = self._stepper.steps
+        pieces = self._stepper.pieces
         ordered = dict[OptimizerPiece, None]()
-        steps_needed = []
+        pieces_needed = []
         for read in reads:
-            first = bisect_right(self._step_offsets, read.offset) - 1
-            end = bisect_left(self._step_offsets, read.offset + read.size)
-            ordered |= dict.fromkeys(steps[first:end])
-            steps_needed.append(len(ordered))
-        return list(ordered | dict.fromkeys(steps)), steps_needed
+            first = bisect_right(self._piece_offsets, read.offset) - 1
+            end = bisect_left(self._piece_offsets, read.offset + read.size)
+            ordered |= dict.fromkeys(pieces[first:end])
+            pieces_needed.append(len(ordered))
+        return list(ordered | dict.fromkeys(pieces)), pieces_needed
 
     @cached_property
-    def _step_offsets(self) -> list[int]:
-        return [self.masters.offset_of(step.piece) for step in self._stepper.steps]
+    def _piece_offsets(self) -> list[int]:
+        return [self.masters.offset_of(step.piece) for step in self._stepper.pieces]
 
     def _use_dtype_of(self, mean: GradientMean) -> None:
         if mean.dtype is not self._scratch_dtype:
@@ -389,16 +390,16 @@ class ModelState:
 
     def _scratch_for(self, threads: int) -> list[ScratchBuffer]:
         """Return one scratch buffer for each thread that the optimizer step uses."""
-        count = max(1, min(threads, len(self._stepper.steps)))
+        count = max(1, min(threads, len(self._stepper.pieces)))
         while len(self._scratch) < count:
-            self._scratch.append(ScratchBuffer(self.schema, self._stepper.largest, self._scratch_dtype))
+            self._scratch.append(ScratchBuffer(self.schema, self._stepper.largest_piece, self._scratch_dtype))
         return self._scratch[:count]
 
     def _append_buffers(self, page: Page) -> None:
-        page.section[self._split :] = self.buffers.section
+        page.section[self._trainable_bytes :] = self.buffers.section
 
     def _store(self) -> MasterWeights:
-        return MasterWeights(self._trainable_slots(), self._split)
+        return MasterWeights(self._trainable_slots(), self._trainable_bytes)
 
     def _trainable_slots(self) -> tuple[Slot, ...]:
         return self.schema.moving[: len(self.schema.trainable)]

@@ -80,15 +80,15 @@ class PiecewiseOptimizer:
     ) -> None:
         self._trainable = trainable
         pieces = masters.pieces(cut=only_elementwise(description))
-        self.steps = [OptimizerPiece(piece, masters.tensors(piece)) for piece in pieces]
+        self.pieces = [OptimizerPiece(piece, masters.tensors(piece)) for piece in pieces]
         self._parts: list[list[tuple[OptimizerPiece, Part, torch.Tensor]]] = [[] for _ in trainable]
         """For each trainable tensor, the slices into which it is cut, in order."""
-        for step in self.steps:
+        for step in self.pieces:
             for part, tensor in zip(step.piece.parts, step.tensors, strict=True):
                 self._parts[part.position].append((step, part, tensor))
-        sizes = [step.piece.elements.stop - step.piece.elements.start for step in self.steps]
-        self.largest = max(sizes, default=0)
-        """The number of elements in the largest piece. It sizes the scratch buffers."""
+        sizes = [step.piece.elements.stop - step.piece.elements.start for step in self.pieces]
+        self.largest_piece = max(sizes, default=0)
+        """In elements. It sizes the scratch buffers."""
         self.build(description)
 
     def build(self, description: OptimizerDescription) -> None:
@@ -98,7 +98,7 @@ class PiecewiseOptimizer:
         self._planned: Sequence[Mapping[str, Any]] = [{} for _ in description.groups]
         """The values that `set` was last given."""
         positions = {entry.name: position for position, entry in enumerate(self._trainable)}
-        members = {step: [list[torch.Tensor]() for _ in description.groups] for step in self.steps}
+        members = {step: [list[torch.Tensor]() for _ in description.groups] for step in self.pieces}
         whole_members = [list[torch.Tensor]() for _ in description.groups]
         for index, group in enumerate(description.groups):
             for name in filter(positions.__contains__, group.parameters):
@@ -107,10 +107,10 @@ class PiecewiseOptimizer:
                     whole_members[index].append(tensor)
         if description.couples_tensors:
             self._built = [_BuiltOptimizer(description, whole_members)]
-            self._optimizer_of = dict.fromkeys(self.steps, self._built[0])
+            self._optimizer_of = dict.fromkeys(self.pieces, self._built[0])
         else:
-            self._built = [_BuiltOptimizer(description, members[step]) for step in self.steps]
-            self._optimizer_of = dict(zip(self.steps, self._built, strict=True))
+            self._built = [_BuiltOptimizer(description, members[step]) for step in self.pieces]
+            self._optimizer_of = dict(zip(self.pieces, self._built, strict=True))
 
     def apply(self, step: OptimizerPiece, gradients: Sequence[torch.Tensor | None]) -> None:
         """Step one piece under `torch.no_grad`, or keep its gradients until `step_coupled`."""

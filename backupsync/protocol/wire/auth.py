@@ -58,7 +58,7 @@ class Authenticator(Generic[H]):
         kind: type[H],
         uid: str,
         key: bytes,
-        epoch: int,
+        aggregator_attempt: int,
         limit: int,
         is_member: Callable[[H], bool] = lambda _: False,
     ) -> None:
@@ -70,7 +70,7 @@ class Authenticator(Generic[H]):
         self._role = _ROLES[kind]
         self._uid = uid
         self._key = key
-        self._epoch = epoch
+        self._aggregator_attempt = aggregator_attempt
         self._limit = limit
         self._pending: dict[bytes, _Pending[H]] = {}
 
@@ -81,7 +81,7 @@ class Authenticator(Generic[H]):
                 f"this aggregator serves job {self._uid}, but the {self._role} belongs to job {hello.job}"
             )
             raise Rejected(RefusalCode.WRONG_JOB, detail)
-        challenge = Challenge(secrets.token_bytes(32), self._epoch)
+        challenge = Challenge(secrets.token_bytes(32), self._aggregator_attempt)
         self._pending.pop(route, None)
         self._pending[route] = _Pending(hello, challenge, now)
         if len(self._pending) > self._limit:
@@ -122,14 +122,14 @@ class Authenticator(Generic[H]):
 
 def check_proof(key: bytes, hello: AnyHello, challenge: Challenge, proof: Signed) -> None:
     """Raise Rejected unless the peer holds the job's key."""
-    if not matches(worker_proof(key, hello, challenge), proof.mac):
+    if not matches(peer_proof(key, hello, challenge), proof.mac):
         role = _ROLES[type(hello)]
         detail = f"the {role} could not prove that it holds this job's key (its shared secret)"
         raise Rejected(RefusalCode.WRONG_KEY, detail)
 
 
-def worker_proof(key: bytes, hello: AnyHello, challenge: Challenge) -> bytes:
-    """Return the 32-byte MAC with which any kind of peer answers `challenge`."""
+def peer_proof(key: bytes, hello: AnyHello, challenge: Challenge) -> bytes:
+    """Return the 32-byte MAC with which a peer answers `challenge`."""
     return _mac(key, b"worker", hello, challenge)
 
 

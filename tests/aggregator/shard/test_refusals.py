@@ -7,7 +7,7 @@ from simulations.simulated_network import Client
 from simulations.simulated_sharded_job import AGGREGATOR, KEY, ShardedJob
 
 from backupsync.protocol.wire import shard_messages as shard
-from backupsync.protocol.wire.auth import attach_proof, worker_proof
+from backupsync.protocol.wire.auth import attach_proof, peer_proof
 from backupsync.protocol.wire.frames import FROM_AGGREGATOR
 from backupsync.protocol.wire.messages import PROTOCOL, Hello, Note, RefusalCode
 from backupsync.protocol.zmq_client import Address
@@ -84,7 +84,7 @@ def test_the_aggregator_refuses_a_recorded_proof_and_reports_before_the_handshak
     hello = shard.ShardHello("uid", 0, 1, PROTOCOL, "ipc://stranger", NONCE)
     endpoint = "ipc://shards", shard.AGGREGATOR_TO_SHARD
     (challenge,) = converse(job, *endpoint, (hello, None))
-    proof = shard.ShardProof(worker_proof(KEY, hello, challenge))
+    proof = shard.ShardProof(peer_proof(KEY, hello, challenge))
     answers = converse(job, *endpoint, *[(one, None) for one in (shard.Report(1), proof, hello, proof)])
     assert [getattr(answer, "code", None) for answer in answers] == [
         RefusalCode.NOT_JOINED,
@@ -126,7 +126,7 @@ def test_a_warning_from_a_process_that_has_not_joined_is_reported(job):
         link = Client(job.network, None, Address("ipc://workers"), None, 4096, FROM_AGGREGATOR)
         link.try_send(hello, None)
         job.network.current.pause(lambda: link.inbox)
-        mac = worker_proof(KEY, hello, link.receive()[0])
+        mac = peer_proof(KEY, hello, link.receive()[0])
         link.try_send(Note(mac, "SavedOnWorker", "a fact", "a remedy"), None)
         job.network.current.pause(lambda: job.status.remarks)
 

@@ -6,7 +6,7 @@ import pytest
 
 from backupsync.ddp.server import RankServer
 from backupsync.protocol.wire import ddp_messages as wire
-from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.auth import peer_proof
 from backupsync.protocol.wire.frames import Rejected, decode, encode
 from backupsync.protocol.wire.messages import PROTOCOL, RefusalCode
 from backupsync.trace import Gradient, Iteration, Membership
@@ -35,7 +35,7 @@ class Served:
         for rank in range(workers * processes):
             hello = wire.RankHello("job", rank, 1, PROTOCOL, bytes(32))
             self.send(rank, hello)
-            self.send(rank, wire.RankProof(worker_proof(KEY, hello, self.last_answer)))
+            self.send(rank, wire.RankProof(peer_proof(KEY, hello, self.last_answer)))
 
     def answer(self, route, frames):
         self.last_answer, _ = decode(frames, 0, wire.TO_RANK)
@@ -97,7 +97,7 @@ def test_4096_ranks_may_be_in_their_handshake_at_once(later_hellos, is_admitted)
     job.server.set_members({0: 1, 1: 1}, 1, 0.0)
     hello = wire.RankHello("job", 1, 1, PROTOCOL, bytes(32))
     job.send(1, hello)
-    proof = wire.RankProof(worker_proof(KEY, hello, job.last_answer))
+    proof = wire.RankProof(peer_proof(KEY, hello, job.last_answer))
     for number in range(later_hellos):
         job.server.receive(f"route {number}".encode(), encode(hello), 0.0)
     with suppress(Rejected):

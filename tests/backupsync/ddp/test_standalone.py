@@ -19,7 +19,7 @@ from backupsync.ddp.standalone_metrics import MetricsEndpoint, parse_port
 from backupsync.ddp.totals import SkipTotals
 from backupsync.protocol.status_fields import Hang
 from backupsync.protocol.wire import ddp_messages as wire
-from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.auth import peer_proof
 from backupsync.protocol.wire.frames import decode, encode
 from backupsync.protocol.wire.messages import PROTOCOL
 from backupsync.trace import read_trace
@@ -31,7 +31,7 @@ HELLO = wire.RankHello(standalone.JOB, 0, 1, PROTOCOL, bytes(32))
 
 def proof_for(challenge_frames):
     challenge, _ = decode(challenge_frames, 0, wire.TO_RANK)
-    return wire.RankProof(worker_proof(KEY, HELLO, challenge))
+    return wire.RankProof(peer_proof(KEY, HELLO, challenge))
 
 
 @pytest.mark.parametrize("separator", [[], ["--"]])

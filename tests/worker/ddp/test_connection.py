@@ -12,7 +12,7 @@ from waiting import until
 
 from backupsync.ddp import standalone
 from backupsync.protocol.wire import ddp_messages as wire
-from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.auth import peer_proof
 from backupsync.protocol.wire.frames import decode, encode
 from backupsync.protocol.wire.messages import PROTOCOL, Challenge, RefusalCode
 from backupsync.spec import WireSpec
@@ -86,7 +86,7 @@ def test_only_a_rank_of_this_job_with_its_key_is_admitted(stack):
         answer = answer_to(encode(hello := wire.RankHello(job, rank, attempt, protocol, bytes(32))))
         if not isinstance(answer, Challenge):
             return answer
-        return answer_to(encode(wire.RankProof(worker_proof(key, hello, answer))))
+        return answer_to(encode(wire.RankProof(peer_proof(key, hello, answer))))
 
     assert answer_to([b"GET /"]).code == RefusalCode.MALFORMED
     assert answer_to(encode(wire.Ready(0, 0, 0.0))).code == RefusalCode.NOT_JOINED

@@ -15,7 +15,7 @@ from backupsync import reasons
 from backupsync.errors import Refused
 from backupsync.protocol.connector import expect
 from backupsync.protocol.launch_config import WorkerLaunch
-from backupsync.protocol.wire.auth import worker_proof
+from backupsync.protocol.wire.auth import peer_proof
 from backupsync.protocol.wire.frames import FROM_AGGREGATOR
 from backupsync.protocol.wire.messages import PROTOCOL, Challenge, Hello, Note
 from backupsync.protocol.zmq_client import Address, ConnectionLost, Link, curve_key, resolve
@@ -102,7 +102,7 @@ def _deliver(note: Note, launch: WorkerLaunch, spec: JobSpec, turn: int) -> None
         link.send(hello)
         with suppress(Refused):
             challenge, _ = expect(link, Challenge, wire.timeout_seconds)
-            link.send(structs.replace(note, mac=worker_proof(key, hello, challenge)))
+            link.send(structs.replace(note, mac=peer_proof(key, hello, challenge)))
             link.close(_FLUSH_SECONDS)
 
 

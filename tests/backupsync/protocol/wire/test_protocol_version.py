@@ -14,7 +14,7 @@ import pytest
 from msgspec import NODEFAULT, Struct, defstruct, inspect, structs
 
 from backupsync.protocol.wire import ddp_messages, messages, shard_messages
-from backupsync.protocol.wire.auth import aggregator_proof, attach_proof, derive_key, worker_proof
+from backupsync.protocol.wire.auth import aggregator_proof, attach_proof, derive_key, peer_proof
 from backupsync.protocol.wire.frames import decode, decode_from_worker, encode
 from backupsync.protocol.wire.messages import PROTOCOL, Index, Message
 from backupsync.protocol.wire.schema import Schema
@@ -126,7 +126,7 @@ def test_proofs_and_derived_keys_never_change():
     hello = structs.replace(HELLO, protocol=2)
     found = {
         "schema hash": Schema(TENSORS).hash,
-        "worker proof": worker_proof(KEY, hello, CHALLENGE),
+        "worker proof": peer_proof(KEY, hello, CHALLENGE),
         "aggregator proof": aggregator_proof(KEY, hello, CHALLENGE),
         "attach proof": attach_proof(KEY, "worker", KEY, 5, KEY[::-1]),
         "control token": derive_key(KEY, "control"),
