@@ -131,16 +131,17 @@ def test_large_buffers_are_copied_back_only_if_one_has_changed(mock_cuda):
     assert flat.buffers() == model.table.cpu().numpy().tobytes()
 
 
-def test_a_step_makes_two_torch_calls_for_each_tensor_that_it_copies(mock_cuda):
+def test_a_step_makes_two_torch_calls_per_loaded_tensor_and_none_per_sent_buffer(mock_cuda):
     def calls(layers: int) -> int:
         flat = FlatModel(nn.Sequential(*(nn.BatchNorm1d(16) for _ in range(layers))).cuda(), "float32", 4096)
         moving = flat.moving()
         for _ in range(2):  # the first two mini-batches get a full check for writes
             flat.changes.settle(())
+            flat.buffers()
         with CallCounter() as counter:
             flat.load("moving", moving)
             flat.buffers()
         return counter.calls
 
-    copied_per_layer = 5 + 3  # all of its tensors are loaded, and its buffers are sent
-    assert calls(20) - calls(10) <= 2 * 10 * copied_per_layer
+    tensors_per_layer = 5
+    assert calls(20) - calls(10) <= 2 * 10 * tensors_per_layer
