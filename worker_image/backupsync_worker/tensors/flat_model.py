@@ -50,6 +50,8 @@ class FlatModel(ModelLayout):
     valid. It owns the `GradientPush` and the `ChangeTracker` of its model.
     """
 
+    _outgoing: SmallSection | None
+
     def __init__(
         self,
         model: nn.Module,
@@ -239,7 +241,7 @@ class FlatModel(ModelLayout):
 
     def _arrange(self, schema: Schema) -> None:
         super()._arrange(schema)
-        self._outgoing: SmallSection | None = None
+        self._outgoing = None
         self._received = torch.zeros(schema.section_bytes(schema.buffer_slots), dtype=torch.uint8)
         """The bytes of the buffers as last received. It is filled only for a model on the CPU."""
         self._received_views = {

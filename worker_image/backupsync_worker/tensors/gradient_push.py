@@ -519,7 +519,8 @@ class _Bucket:
     @property
     def is_staged(self) -> bool:
         """Whether its chunks can be sent without waiting."""
-        return (self.staging is None or self.staging.done()) and all(copy.query() for copy in self.copies)
+        is_copied = all(copy.query() for copy in self.copies)  # type: ignore[no-untyped-call]
+        return is_copied and (self.staging is None or self.staging.done())
 
     def reset(self) -> None:
         """Wait until nothing stages this bucket, and clear its state for the next gradient."""

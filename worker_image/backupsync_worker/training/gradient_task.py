@@ -183,6 +183,10 @@ class GradientTask:
         """Whether the gradient has been sent or given up, or its computation has failed."""
         return self.phase is not TaskPhase.COMPUTING
 
+    def was_sent(self) -> bool:
+        """Whether the complete gradient was sent."""
+        return self.phase is TaskPhase.SENT
+
     @property
     def count(self) -> int:
         """The number of this process's micro-batches in the current mini-batch, over all local steps."""

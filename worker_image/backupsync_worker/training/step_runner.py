@@ -152,7 +152,7 @@ class StepRunner:
         """Run backward, and send the gradient after the last micro-batch. See `Session.push`."""
         task = self.current_task("backward")
         self._logged.flush()
-        if task.phase is TaskPhase.SENT:
+        if task.was_sent():
             raise ProgramError(
                 "push() was called again after the gradient was sent; add up the losses and push their sum"
             )
@@ -165,7 +165,7 @@ class StepRunner:
         self._autocast.close()
         checked_weight = None if loss is None else self._check_weight(weight)
         task.push(loss, checked_weight, self._logged, done_with_parameters=not self._changes.custom_loop)
-        if task.phase is TaskPhase.SENT:
+        if task.was_sent():
             self.computed = True
         elif task.has_ended:
             self._send_ready(custom_loop=self._changes.custom_loop)
