@@ -124,6 +124,7 @@ class Membership:
         self, launch: WorkerLaunch, spec: JobSpec, metrics: WorkerMetrics, stop: StopRequest
     ) -> None:
         self._wire = spec.aggregation.wire
+        self._packs = self._wire.packs
         self._seed = spec.training.seed
         self._metrics = metrics
         self._stop = stop
@@ -275,8 +276,10 @@ class Membership:
     ) -> None:
         """Send the chunk at byte `offset`. `narrowed` are the ranges of its elements that are in bfloat16."""
         for message in self.gradient_layout(schema).messages(offset, len(data), narrowed):
-            seed = self.rounding_seed(assign, message)
-            payload = encode_gradient(self._wire, message.values(data), message.sizes, seed)
+            payload = message.values(data)
+            if self._packs:
+                seed = self.rounding_seed(assign, message)
+                payload = encode_gradient(self._wire, payload, message.sizes, seed)
             self.send_gradient_message(assign, message, payload)
 
     def gradient_layout(self, schema: Schema) -> GradientLayout:
@@ -291,7 +294,7 @@ class Membership:
 
     def send_gradient_message(self, assign: Assign, message: GradientMessage, payload: Buffer) -> None:
         """Send one message of `gradient_layout` with its encoded values."""
-        sizes = message.sizes if self._wire.packs or message.narrowed else ()
+        sizes = message.sizes if self._packs or message.narrowed else ()
         self.send(Chunk(assign.iteration, assign.ticket, message.offset, sizes, message.narrowed), payload)
 
     def ready(self, *, at_once: bool = False) -> None:
