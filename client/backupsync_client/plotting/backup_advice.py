@@ -1,24 +1,16 @@
 """The plot of `plan`: iteration time and training speed for each split into N and b."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from matplotlib.figure import Figure
 
+from backupsync.analysis.backup_advisor import Advice, Split
 from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
 from backupsync_client.plotting.report_panels import time_unit
 
-if TYPE_CHECKING:
-    from backupsync.analysis.backup_advisor import Advice, Split
 
-
-def plot(advice: "Advice", out: Path, marked: "Split | None" = None) -> None:
-    """Save the figure of `draw` to `out` (png, svg or pdf). Raises PlotError."""
-    save_figure(draw(advice, marked), out)
-
-
-def draw(advice: "Advice", marked: "Split | None" = None) -> Figure:
-    """Draw the iteration time and speed of each split, and highlight `marked` or else the best one."""
+def plot(advice: Advice, out: Path, best: Split) -> None:
+    """Plot the iteration time and speed of each split, and highlight `best`. Raises PlotError."""
     figure = Figure(figsize=(12, 4.5), layout="constrained")
     time, speed = figure.subplots(1, 2)
     required = [split.workers for split in advice.divisions]
@@ -32,7 +24,6 @@ def draw(advice: "Advice", marked: "Split | None" = None) -> Figure:
     speeds = [split.speed for split in advice.divisions]
     speed.plot(required, progress, "o--", color="0.5", label="progress per update")
     speed.plot(required, speeds, "o-", color=COLOURS[0], label="training speed")
-    best = marked or advice.best
     speed.plot(best.workers, best.speed, "o", color=COLOURS[0], markersize=13)
     speed.annotate(f"N = {best.workers}, b = {best.backup_workers}", (best.workers, best.speed),
                    xytext=(0, 12), textcoords="offset points", ha="center")  # fmt: skip
@@ -48,4 +39,4 @@ def draw(advice: "Advice", marked: "Split | None" = None) -> Figure:
         apply_style(axes)
         axes.set_xlim(min(required) - margin, max(required) + margin)
         axes.xaxis.get_major_locator().set_params(integer=True)
-    return figure
+    save_figure(figure, out)

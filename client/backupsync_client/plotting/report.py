@@ -15,6 +15,7 @@ from typing import Final, TypeVar
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.patches import Patch
 from matplotlib.text import Text
 from msgspec.structs import replace
 
@@ -66,19 +67,7 @@ class PlotError(BackupSyncError):
 
 
 def plot(reports: Sequence[Report], out: Path, names: Sequence[str] = ()) -> str:
-    """Plot several run reports in one figure.
-
-    Args:
-        reports: The runs to compare, at most seven.
-        out: The file to write: png, svg or pdf.
-        names: Metrics that get an additional panel each.
-
-    Returns:
-        The characters that the font lacks.
-
-    Raises:
-        PlotError: There are no or too many reports, or `out` cannot be written.
-    """
+    """Save the figure of `draw`, and return the characters that its font lacks. Raises PlotError."""
     if not reports:
         raise PlotError("no reports to plot; name at least one")
     if len(reports) > len(COLOURS):
@@ -142,7 +131,7 @@ def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
         axes = figure.add_subplot(grid[-1, :])
         apply_style(axes)
         time_shares(axes, shares)
-    handles = [report_panels.legend_entry(run) for run in runs]
+    handles = [Patch(color=run.colour, label=run.label) for run in runs]
     legend = figure.legend(
         handles=handles, loc="outside upper center", ncols=min(len(runs), 4), frameon=False
     )

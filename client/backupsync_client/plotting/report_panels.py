@@ -15,16 +15,10 @@ from backupsync.report import Report
 from backupsync.report.model import EvaluationPoint, LoggedPoint, WorkerReport
 from backupsync.runtime.formatting import percent
 from backupsync.runtime.logs import printable
-from backupsync_client import formatting
 from backupsync_client.formatting import seconds
 
 _OUTLIER_FACTOR: Final = 3
 """An iteration time above this multiple of the 90th percentile is left off the axis as an outlier."""
-SUMMARY_ROWS: Final = (
-    "iteration p50", "iteration p99", "slowdown by overhead", "iterations redistributed",
-    "wall time", "examples / s", "dropped", "refused", "mini-batches applied",
-    "recent loss", "backward passes skipped", "time saved (estimate)", "b=1 would save (estimate)",
-)  # fmt: skip
 MAX_MARKED_POINTS: Final = 60
 """A curve with at most this many points gets a marker at each one. A longer curve is only a line."""
 _FLATTENING_FACTOR: Final = 20
@@ -58,8 +52,8 @@ def axis_limit(quantiles: Sequence[float]) -> float:
 
 def outlier_label(quantiles: Sequence[float], end: float) -> str:
     """Return a legend label for the percentiles beyond the axis's `end`; or ""."""
-    slowest = sum(seconds > end for seconds in quantiles)
-    return f"off the axis: slowest {slowest}%, up to {formatting.seconds(quantiles[-1])}" if slowest else ""
+    slowest = sum(quantile > end for quantile in quantiles)
+    return f"off the axis: slowest {slowest}%, up to {seconds(quantiles[-1])}" if slowest else ""
 
 
 class PlottedRun(NamedTuple):
@@ -109,11 +103,6 @@ def use_log_scale_if_needed(axes: Axes) -> bool:
     if highest > _DIVERGED_FACTOR * sane:  # let the curve run off the top
         axes.set_ylim(lowest / 2, _FLATTENING_FACTOR * sane)
     return True
-
-
-def legend_entry(run: PlottedRun) -> Patch:
-    """Return the run's legend entry."""
-    return Patch(color=run.colour, label=run.label)
 
 
 def iteration_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
@@ -312,7 +301,8 @@ def summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     axes.set_axis_off()
     axes.set_title("Summary")
     cells = [_summary_cells(run.report) for run in runs]
-    rows = {name: row for name, *row in zip(SUMMARY_ROWS, *cells, strict=True) if set(row) != {"-"}}
+    all_rows = {name: [column[name] for column in cells] for name in cells[0]}
+    rows = {name: row for name, row in all_rows.items() if set(row) != {"-"}}
     table = axes.table(
         cellText=list(rows.values()),
         rowLabels=[name.replace("wall time", _time(runs)) for name in rows],
@@ -330,24 +320,28 @@ def summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:
             cell.set_text_props(color=runs[column].colour, weight="bold", parse_math=False)
 
 
-def _summary_cells(report: Report) -> tuple[str, ...]:
+def _summary_cells(report: Report) -> dict[str, str]:
     times = report.iteration_seconds
     ideal = report.ideal_seconds
-    return (
-        seconds(times.p50) if times else "-",
-        seconds(times.p99) if times else "-",
-        f"{times.p50 / ideal.p50:.2f} ×" if times and ideal else "-",
-        percent(report.redistribution.iterations / report.own_iterations) if report.redistribution else "-",
-        f"{report.wall_seconds:.1f} s",
-        f"{report.examples_per_second:,.0f}" if report.counts_examples else "-",
-        "-" if report.ddp else f"{report.dropped_ratio:.0%}",
-        "-" if report.ddp else f"{sum(worker.refused for worker in report.workers):,}",
-        "-" if report.coverage is None else f"{report.coverage:.0%}",
-        "-" if report.recent_loss is None else f"{report.recent_loss:.3g}",
-        percent(report.ddp.skipped_ratio) if report.ddp else "-",
-        f"{report.ddp.saved_seconds:.1f} s" if report.ddp and report.final_backups else "-",
-        f"{report.ddp.saved_seconds:.1f} s" if report.ddp and not report.final_backups else "-",
-    )
+    ddp = report.ddp
+    shared = report.redistribution
+    return {
+        "iteration p50": seconds(times.p50) if times else "-",
+        "iteration p99": seconds(times.p99) if times else "-",
+        "slowdown by overhead": f"{times.p50 / ideal.p50:.2f} ×" if times and ideal else "-",
+        "iterations redistributed": percent(shared.iterations / report.own_iterations) if shared else "-",
+        "wall time": f"{report.wall_seconds:.1f} s",
+        "examples / s": f"{report.examples_per_second:,.0f}" if report.counts_examples else "-",
+        "dropped": "-" if ddp else f"{report.dropped_ratio:.0%}",
+        "refused": "-" if ddp else f"{sum(worker.refused for worker in report.workers):,}",
+        "mini-batches applied": "-" if report.coverage is None else f"{report.coverage:.0%}",
+        "recent loss": "-" if report.recent_loss is None else f"{report.recent_loss:.3g}",
+        "backward passes skipped": percent(ddp.skipped_ratio) if ddp else "-",
+        "time saved (estimate)": f"{ddp.saved_seconds:.1f} s" if ddp and report.final_backups else "-",
+        "b=1 would save (estimate)": f"{ddp.saved_seconds:.1f} s"
+        if ddp and not report.final_backups
+        else "-",
+    }
 
 
 Panel = Callable[[Axes, Sequence[PlottedRun]], None]

@@ -3,15 +3,13 @@
 from collections.abc import Sequence
 from pathlib import Path
 from textwrap import fill
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from backupsync_client.plotting.report import COLOURS, apply_style, save_figure
-
-if TYPE_CHECKING:
-    from backupsync_client.simulate.comparison import Comparison, RuleResult
+from backupsync_client.simulate.comparison import Comparison, RuleResult
 
 BASELINES: Final = ("oracle", "none")
 """These rules are not drawn as competitors, and serve only as bounds."""
@@ -23,13 +21,8 @@ MIN_SAVING: Final = 0.005
 """A scenario is in the plot of time saved only if the oracle saves this fraction of its time."""
 
 
-def plot(result: "Comparison", out: Path) -> None:
-    """Plot a simulation's comparison of straggler rules to `out` (png, svg or pdf). Raises PlotError."""
-    save_figure(draw(result), out)
-
-
-def draw(result: "Comparison") -> Figure:
-    """Return the figure that compares straggler rules by false positives, detection delay and time saved."""
+def plot(result: Comparison, out: Path) -> None:
+    """Plot each straggler rule's false positives, detection delay and time saved. Raises PlotError."""
     figure = Figure(figsize=(18, 7), layout="constrained")
     axes = figure.subplots(1, 3, width_ratios=[1.1, 1.1, 1.0])
     rules = [line for line in result.totals if line.rule not in BASELINES]
@@ -39,10 +32,10 @@ def draw(result: "Comparison") -> Figure:
     _plot_tradeoff(axes[0], result, rules, colours)
     _plot_false_positives(axes[1], result, colours)
     _plot_time_saved(axes[2], result, colours)
-    return figure
+    save_figure(figure, out)
 
 
-def rule_label(result: "Comparison", rule: str) -> str:
+def rule_label(result: Comparison, rule: str) -> str:
     """Return a rule's name. "ours" becomes whichever of BackupSync's two is not among the others."""
     if rule != "ours":
         return rule
@@ -52,7 +45,7 @@ def rule_label(result: "Comparison", rule: str) -> str:
 
 
 def _plot_tradeoff(
-    axes: Axes, result: "Comparison", rules: Sequence["RuleResult"], colours: dict[str, str]
+    axes: Axes, result: Comparison, rules: Sequence[RuleResult], colours: dict[str, str]
 ) -> None:
     for line in rules:
         if line.delay_windows_median is None:
@@ -73,41 +66,33 @@ def _plot_tradeoff(
     )
 
 
-def _label(result: "Comparison", scenario: str, suffix: str = "") -> str:
-    return fill(result.scenarios[scenario] + suffix, _LABEL_COLUMNS)
-
-
-def _plot_false_positives(axes: Axes, result: "Comparison", colours: dict[str, str]) -> None:
-    names = list(result.scenarios)
-    cells = {(line.scenario, line.rule): line.false_per_10000 for line in result.lines}
+def _bars_by_scenario(
+    axes: Axes, result: Comparison, colours: dict[str, str], values: dict[str, list[float]], labels: list[str]
+) -> None:
     height = 0.8 / len(colours)
     for position, (rule, colour) in enumerate(colours.items()):
-        offsets = [index + (position - (len(colours) - 1) / 2) * height for index in range(len(names))]
-        axes.barh(
-            offsets,
-            [cells[name, rule] for name in names],
-            height,
-            color=colour,
-            label=rule_label(result, rule),
-        )
-    axes.set_yticks(range(len(names)), [_label(result, name) for name in names], fontsize=8)
+        offsets = [index + (position - (len(colours) - 1) / 2) * height for index in range(len(labels))]
+        axes.barh(offsets, values[rule], height, color=colour, label=rule_label(result, rule))
+    axes.set_yticks(range(len(labels)), [fill(label, _LABEL_COLUMNS) for label in labels], fontsize=8)
     axes.invert_yaxis()
+
+
+def _plot_false_positives(axes: Axes, result: Comparison, colours: dict[str, str]) -> None:
+    names = list(result.scenarios)
+    cells = {(line.scenario, line.rule): line.false_per_10000 for line in result.lines}
+    values = {rule: [cells[name, rule] for name in names] for rule in colours}
+    _bars_by_scenario(axes, result, colours, values, [result.scenarios[name] for name in names])
     axes.set(title="False positives by scenario", xlabel="false positives per 10,000 worker-iterations")
     axes.legend(frameon=False, fontsize=9)
 
 
-def _plot_time_saved(axes: Axes, result: "Comparison", colours: dict[str, str]) -> None:
+def _plot_time_saved(axes: Axes, result: Comparison, colours: dict[str, str]) -> None:
     cells = {(line.scenario, line.rule): line.saved for line in result.lines}
     names = [name for name in result.scenarios if cells.get((name, "oracle"), 0.0) > MIN_SAVING]
-    height = 0.8 / len(colours)
-    for position, (rule, colour) in enumerate(colours.items()):
-        offsets = [index + (position - (len(colours) - 1) / 2) * height for index in range(len(names))]
-        shares = [100 * cells[name, rule] / cells[name, "oracle"] for name in names]
-        axes.barh(offsets, shares, height, color=colour)
-    labels = [_label(result, name, f" ({cells[name, 'oracle']:.1%})") for name in names]
+    values = {rule: [100 * cells[name, rule] / cells[name, "oracle"] for name in names] for rule in colours}
+    labels = [f"{result.scenarios[name]} ({cells[name, 'oracle']:.1%})" for name in names]
+    _bars_by_scenario(axes, result, colours, values, labels)
     axes.axvline(100, color="0.15", linewidth=1.2)
-    axes.set_yticks(range(len(names)), labels, fontsize=8)
-    axes.invert_yaxis()
     axes.set(
         title="Time saved\n(in parentheses: the most possible)",
         xlabel="% of what a perfect detector saves",

@@ -17,9 +17,8 @@ from backupsync.report.model import (
     WorkerReport,
 )
 from backupsync_client.cli.commands.plot import disambiguate_names
-from backupsync_client.plotting import PlotError, plot
 from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS
-from backupsync_client.plotting.report import COLOURS, draw
+from backupsync_client.plotting.report import COLOURS, PlotError, draw, plot
 
 
 def report(name: str = "digits", mode: str = "BackupSync", workers: int = 6, evaluations: int = 5) -> Report:

@@ -41,7 +41,7 @@ def plot(
         [_report(path, state_root(state_dir)) for path in runs], [path.stem for path in runs]
     )
     # Imported late, because matplotlib takes a second to load.
-    from backupsync_client.plotting import plot as draw  # noqa: PLC0415
+    from backupsync_client.plotting.report import plot as draw  # noqa: PLC0415
     from backupsync_client.plotting.report_panels import metric_names  # noqa: PLC0415
 
     if missing := draw(reports, output, metric_names(reports)[:_MAX_SERIES]):
