@@ -47,20 +47,8 @@ class TableRow(NamedTuple):
     """The number of non-empty cells that the row has beyond the header's last column."""
 
 
-class Table(NamedTuple):
-    """A parsed CSV file."""
-
-    header: int
-    """Line number of the header; 0 if the file has no text."""
-    missing: tuple[str, ...]
-    """The required columns that the header lacks, or names more than once."""
-    delimiter: str
-    rows: Iterator[TableRow]
-
-
-def read_table(text: str) -> Table:
-    """Parse CSV text: detect its delimiter and the header that names `COLUMNS`, in any case and order."""
-    lines = text.split("\n")
+def _header_candidates(lines: Sequence[str]) -> dict[tuple[int, str], list[str]]:
+    """Return, for each possible header's line number and delimiter, the columns that it lacks or repeats."""
     filled = [
         (number, line) for number, line in enumerate(lines[:_HEADER_SEARCH_LINES], 1) if line.strip(" \t,;|")
     ]
@@ -69,18 +57,11 @@ def read_table(text: str) -> Table:
     if declared:  # a first line such as `sep=;`
         delimiters = (declared[1],)
         filled = filled[1:]
-    candidates = list(product((number for number, _ in filled), delimiters))
-    if not candidates:
-        return Table(0, COLUMNS, ",", iter(()))
-
-    def lacking(candidate: tuple[int, str]) -> list[str]:
-        names = _names(lines[candidate[0] - 1], candidate[1])
-        return [column for column in COLUMNS if names.count(column) != 1]
-
-    best = min(candidates, key=lambda candidate: len(lacking(candidate)))
-    header, delimiter = best
-    rows = _rows(lines[header:], _names(lines[header - 1], delimiter), header, delimiter)
-    return Table(header, tuple(lacking(best)), delimiter, rows)
+    missing = {}
+    for (number, line), delimiter in product(filled, delimiters):
+        names = _names(line, delimiter)
+        missing[number, delimiter] = [column for column in COLUMNS if names.count(column) != 1]
+    return missing
 
 
 def _names(line: str, delimiter: str) -> list[str]:
@@ -139,9 +120,7 @@ def plain_number(number: str, mark: str) -> str:
 
 
 class _Unusable(Exception):  # noqa: N818 -- becomes a problem of the file
-    def __init__(self, *parts: str) -> None:
-        super().__init__(*parts)
-        self.where, self.value, self.why = parts
+    """The file cannot be read row by row. The arguments are those of a `RowProblem`."""
 
 
 def read_recorded(path: Path) -> tuple[Times, list[RowProblem]]:
@@ -157,7 +136,7 @@ def read_recorded(path: Path) -> tuple[Times, list[RowProblem]]:
             if len(problems) >= MAX_PROBLEMS:
                 break
     except _Unusable as error:
-        problems.append((error.where, error.value, error.why))
+        problems.append(error.args)
     except (OSError, csv.Error) as error:
         problems.append(("recorded.path", str(path), f"cannot be read: {error}"))
     if not rows and not problems:
@@ -193,17 +172,21 @@ def _check_lines(text: str, path: Path) -> None:
 
 
 def _table(text: str) -> Iterator[tuple[int, Any]]:
-    table = read_table(text)
-    if table.missing and table.header:
-        begin = text.split("\n")[table.header - 1].strip()[:60]
+    lines = text.split("\n")
+    candidates = _header_candidates(lines)
+    if not candidates:
+        return
+    header, delimiter = min(candidates, key=lambda candidate: len(candidates[candidate]))
+    heading = lines[header - 1]
+    if missing := candidates[header, delimiter]:
         why = (
             f"the header must name each of the columns {', '.join(COLUMNS)} once, but it lacks "
-            f"{', '.join(table.missing)}"
+            f"{', '.join(missing)}"
         )
-        raise _Unusable(f"line {table.header}", repr(begin), why)
-    rows = list(islice(table.rows, MAX_ROWS + 1))
+        raise _Unusable(f"line {header}", repr(heading.strip()[:60]), why)
+    rows = list(islice(_rows(lines[header:], _names(heading, delimiter), header, delimiter), MAX_ROWS + 1))
     try:
-        mark = decimal_mark(((row.line, row.cells.get("seconds", "")) for row in rows), table.delimiter)
+        mark = decimal_mark(((row.line, row.cells.get("seconds", "")) for row in rows), delimiter)
     except ValueError as error:
         raise _Unusable("column seconds", "", str(error)) from error
     for row in rows:

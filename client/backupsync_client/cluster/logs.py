@@ -143,7 +143,7 @@ def _shown_attempt(
     wanted = _wanted_attempt(job, selection)
     if replica.role != "worker" or not latest_attempt(job) or replica.attempt == wanted:
         return replica.attempt
-    with _log(connection, replica, pod, follow=False, since="") as stream:
+    with _log(connection, replica, pod) as stream:
         attempts = {line.attempt for line in _lines(replica, pod, stream)}
     if wanted == latest_attempt(job):  # it may not have started, or the kubelet has dropped its first lines
         return max(attempts, default=replica.attempt)
@@ -153,7 +153,7 @@ def _shown_attempt(
 def last_line(connection: Connection, replica: ReplicaId, pod: Pod) -> str:
     """Return the last line of a pod's log; empty if there is none or it cannot be read."""
     try:
-        with _log(connection, replica, pod, follow=False, since="", tail=1) as stream:
+        with _log(connection, replica, pod, tail=1) as stream:
             return [line.text for line in _lines(replica, pod, stream)][-1]
     except (ClusterError, IndexError):
         return ""
@@ -169,7 +169,7 @@ def _merged(connection: Connection, pods: list[tuple[ReplicaId, Pod, int]]) -> I
     with ExitStack() as stack:
         logs = []
         for replica, pod, attempt in pods:
-            stream = stack.enter_context(_log(connection, replica, pod, follow=False, since=""))
+            stream = stack.enter_context(_log(connection, replica, pod))
             logs.append(_of_attempt(_lines(replica, pod, stream), attempt))
         yield from heapq.merge(*logs, key=lambda line: line.time)
 
@@ -250,7 +250,10 @@ class _Follower:
 
     def _start_reader(self, replica: ReplicaId, pod: Pod) -> None:
         if sum(reader.is_alive() for reader in self._readers) >= MAX_FOLLOWED:
-            raise _too_many(self._job)
+            raise Invalid(
+                f"job {self._job.name}: cannot follow more than {MAX_FOLLOWED} pods at once; select one with "
+                "--rank, --shard or --aggregator, or omit --follow to read them one after another"
+            )
         self._followed[_key(replica)] = replica.attempt
         name = pod["metadata"]["name"]
         reader = threading.Thread(target=self._follow, args=(name,), daemon=True, name=f"log of {name}")
@@ -322,7 +325,13 @@ def _key(replica: ReplicaId) -> Key:
 
 
 def _log(
-    connection: Connection, replica: ReplicaId, pod: Pod, *, follow: bool, since: str, tail: int = 0
+    connection: Connection,
+    replica: ReplicaId,
+    pod: Pod,
+    *,
+    follow: bool = False,
+    since: str = "",
+    tail: int = 0,
 ) -> AbstractContextManager[Iterator[bytes]]:
     meta = pod["metadata"]
     query = [("container", _container(replica, pod)), ("timestamps", "true")]
@@ -387,10 +396,3 @@ def _no_log_message(job: Job, pods: list[tuple[ReplicaId, Pod]], selection: Sele
     if len(with_logs) > _MAX_NAMED_PODS:
         logs += " …"
     return f"job {job.name} ({job.state}): no log for {which}: {cause}{logs}; {remedy}"
-
-
-def _too_many(job: Job) -> Invalid:
-    return Invalid(
-        f"job {job.name}: cannot follow more than {MAX_FOLLOWED} pods at once; select one with --rank, "
-        "--shard or --aggregator, or omit --follow to read them one after another"
-    )

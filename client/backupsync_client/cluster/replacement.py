@@ -100,17 +100,25 @@ def _stopped_job(
     connection: Connection, name: str, option: str, on_wait: Callable[[str], object] | None
 ) -> Object | None:
     """Return the job to replace, if any, once it has stopped. `option` is for messages."""
-    job = find_job(connection, name)
-    if job is not None and job_of(job).retired:
-        _require_replaceable(job_of(job), option)
-    if job is not None and _is_being_suspended(job_of(job)):
-        _wait_for_suspension(connection, job, option, on_wait)
-        job = find_job(connection, name)
-    if job is not None:
-        _require_stopped(job_of(job), option)
-    if job is not None and _was_refused(job_of(job)):
-        _require_readable_spec(job, option)
-    return job
+    if (document := find_job(connection, name)) is None:
+        return None
+    job = job_of(document)
+    if job.retired:
+        _require_replaceable(job, option)
+    if job.suspend and not _has_stopped(job) and not _suspension_refusal(job):
+        _wait_for_suspension(connection, document, option, on_wait)
+        if (document := find_job(connection, name)) is None:
+            return None
+        job = job_of(document)
+    if not _has_stopped(job):
+        remedy = f"wait for it, stop it with `backupsync suspend {name}`, or pass another --name"
+        raise Conflict(
+            f"job {name} in namespace {job.namespace}: is {job.state}, but {option} needs a job that has "
+            f"finished or is suspended; {_suspension_refusal(job) or remedy}"
+        )
+    if _was_refused(job):
+        _require_readable_spec(document, option)
+    return document
 
 
 def _require_replaceable(retired: Job, option: str) -> None:
@@ -155,10 +163,6 @@ def _suspension_refusal(job: Job) -> str:
     return suspension.message
 
 
-def _is_being_suspended(job: Job) -> bool:
-    return job.suspend and not _has_stopped(job) and not _suspension_refusal(job)
-
-
 def _wait_for_suspension(
     connection: Connection, job: Object, option: str, on_wait: Callable[[str], object] | None
 ) -> None:
@@ -174,16 +178,6 @@ def _wait_for_suspension(
             f"{describe_job(connection, name)}: is still being suspended after {seconds:g} s, so {option} "
             f"has changed nothing; see why with `backupsync explain {name}`, and submit it again"
         ) from error
-
-
-def _require_stopped(job: Job, option: str) -> None:
-    if _has_stopped(job):
-        return
-    remedy = f"wait for it, stop it with `backupsync suspend {job.name}`, or pass another --name"
-    raise Conflict(
-        f"job {job.name} in namespace {job.namespace}: is {job.state}, but {option} needs a job that has "
-        f"finished or is suspended; {_suspension_refusal(job) or remedy}"
-    )
 
 
 def _require_own_checkpoints(earlier: Object, new: Object) -> None:

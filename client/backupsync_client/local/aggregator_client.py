@@ -4,6 +4,7 @@ import http.client
 import json
 import threading
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -109,23 +110,42 @@ class AggregatorClient:
         return bytes(body)
 
 
-class StatusPoller:
-    """A thread that polls a local aggregator's status, and sends it the desired state."""
+class _Follower(ABC):
+    """A thread that follows one aggregator until it is closed, and calls `changed` with any news."""
 
     def __init__(self, http_file: Path, epoch: int, token: str, changed: Callable[[], None]) -> None:
-        self._http_file = http_file
         self.epoch = epoch
+        self._http_file = http_file
         self._token = token
         self._changed = changed
         self._port: int | None = None
+        self._closed = threading.Event()
+        self._wake = threading.Event()
+        threading.Thread(target=self._run, name=f"{type(self).__name__}-{epoch}", daemon=True).start()
+
+    def close(self) -> None:
+        """End the thread, without waiting for a pending response."""
+        self._closed.set()
+        self._wake.set()
+
+    @abstractmethod
+    def _run(self) -> None: ...
+
+    def _connect(self) -> AggregatorClient | None:
+        # Keep the known port if the file was deleted.
+        self._port = read_port(self._http_file, self.epoch) or self._port
+        return None if self._port is None else AggregatorClient(self._port, self._token)
+
+
+class StatusPoller(_Follower):
+    """A thread that polls a local aggregator's status, and sends it the desired state."""
+
+    def __init__(self, http_file: Path, epoch: int, token: str, changed: Callable[[], None]) -> None:
         self._desired: Desired | None = None
         self.latest: AggregatorStatus | None = None
         self._asked_at: float | None = None
         """The monotonic time of the oldest unanswered request."""
-        self._closed = threading.Event()
-        self._wake = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=f"poll-{epoch}", daemon=True)
-        self._thread.start()
+        super().__init__(http_file, epoch, token, changed)
 
     @property
     def unanswered_seconds(self) -> float:
@@ -149,11 +169,6 @@ class StatusPoller:
         except UnreachableError:
             return None
         return status if status.epoch == self.epoch else None
-
-    def close(self) -> None:
-        """Stop polling without waiting for a pending response."""
-        self._closed.set()
-        self._wake.set()
 
     def _run(self) -> None:
         sent: Desired | None = None
@@ -185,11 +200,6 @@ class StatusPoller:
             self._changed()
         return sent
 
-    def _connect(self) -> AggregatorClient | None:
-        # Keep the known port if the file was deleted.
-        self._port = read_port(self._http_file, self.epoch) or self._port
-        return None if self._port is None else AggregatorClient(self._port, self._token)
-
 
 def read_port(http_file: Path, epoch: int | None = None) -> int | None:
     """Return the port in `http_file`; None if that is missing, invalid, or of another `epoch`."""
@@ -205,45 +215,33 @@ def read_port(http_file: Path, epoch: int | None = None) -> int | None:
     return port if isinstance(port, int) else None
 
 
-class SampleReader:
+class SampleReader(_Follower):
     """Scrapes one aggregator's metrics for detecting slow workers, in a thread, until it is closed."""
 
     def __init__(self, http_file: Path, epoch: int, rule: StragglerSpec, changed: Callable[[], None]) -> None:
-        self._http_file = http_file
-        self._epoch = epoch
         self._rule = rule
-        self._changed = changed
         self._series: tuple[Series, ...] = ()
         self._latest: Samples | None = None
-        self._port: int | None = None
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=f"samples-{epoch}", daemon=True)
-        self._thread.start()
+        super().__init__(http_file, epoch, "", changed)
 
     @property
     def latest(self) -> Samples:
         """The workers' latest metrics for straggler detection, or the reason why there are none."""
         message = "the aggregator's metrics have not been read yet"
-        return self._latest or unusable_samples(reasons.NOT_ASKED_YET, message, epoch=self._epoch)
-
-    def close(self) -> None:
-        """Stop scraping without waiting for a pending response."""
-        self._closed.set()
+        return self._latest or unusable_samples(reasons.NOT_ASKED_YET, message, epoch=self.epoch)
 
     def _run(self) -> None:
         pause_seconds = self._rule.window.seconds / SCRAPES_PER_WINDOW
         pause_seconds = min(max(MIN_SCRAPE_SECONDS, pause_seconds), MAX_SCRAPE_SECONDS)
         while not self._closed.wait(pause_seconds):
-            # Keep the known port if the file was deleted.
-            self._port = read_port(self._http_file, self._epoch) or self._port
-            if self._port is not None:
-                self._read(AggregatorClient(self._port, token=""))
+            if client := self._connect():
+                self._read(client)
 
     def _read(self, client: AggregatorClient) -> None:
         now = time.time()
         with suppress(UnreachableError, ValueError):  # the previous samples are eventually reported as stale
             self._series = tuple(parse_series(client.metrics(), now))
-        samples = samples_of(self._series, epoch=self._epoch, now=now, stale_after=self._rule.stale_seconds)
+        samples = samples_of(self._series, epoch=self.epoch, now=now, stale_after=self._rule.stale_seconds)
         changed = self._latest is None or samples.version != self._latest.version
         self._latest = samples
         if changed:

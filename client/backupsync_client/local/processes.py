@@ -101,13 +101,13 @@ ConfigBuilder = Callable[[ReplicaId, int], ProcessConfig]
 
 
 class _Entry:
-    def __init__(self, replica: ReplicaId, process: BaseProcess, log: Path, starts: int) -> None:
+    def __init__(self, replica: ReplicaId, process: BaseProcess, config: ProcessConfig, starts: int) -> None:
         self.id = replica
         self.process: BaseProcess | None = process
         self.pid = process.pid or 0
-        self.log = log
+        self.log = config.log
         self.copier: OutputCopier | None = None
-        self.termination_log: Path | None = None
+        self.termination_log = config.termination_log
         self.starts = starts
         self.exit_code: int | None = None
         self.exit: ExitKind | None = None
@@ -130,10 +130,9 @@ class _Entry:
             self._stopped_checks = self._stopped_checks + 1 if is_stopped else 0
 
     def view(self) -> Replica:
-        phase = "Exited" if self.process is None else "Running"
         return Replica(
             id=self.id,
-            phase=phase,  # type: ignore[arg-type]
+            phase="Exited" if self.process is None else "Running",
             exit=self.exit,
             exit_code=self.exit_code,
             message=self.error_output,
@@ -159,7 +158,18 @@ class ProcessTable:
         entry = self._entries.get(replica)
         if entry is not None and entry.process is not None:
             return None
-        return self._spawn(replica, 0 if entry is None else entry.starts + 1)
+        starts = 0 if entry is None else entry.starts + 1
+        config = self._prepare(replica, starts)
+        shown = config.shown and self._shows_output
+        copier = OutputCopier(config.log, shown=shown) if shown or config.switches_log else None
+        with copier.streams() if copier else nullcontext(()) as streams:
+            role = config.role or replica.role
+            arguments = (role, config.launch, str(config.log), config.environment, streams)
+            process = start_process(run_role, arguments, f"{replica.role}-{replica.rank}")
+        entry = _Entry(replica, process, config, starts)
+        entry.copier = copier
+        self._entries[replica] = entry
+        return entry.pid
 
     def stop(self, replica: ReplicaId, grace_seconds: float, *, interrupt: bool = False) -> None:
         """Send SIGTERM, then SIGKILL after `grace_seconds`. The replica is removed once it has exited."""
@@ -247,20 +257,6 @@ class ProcessTable:
             assert entry.process is not None
             entry.process.join()
             self._reap(entry)
-
-    def _spawn(self, replica: ReplicaId, starts: int) -> int:
-        launch, log, environment, role, shown, termination_log, switches_log = self._prepare(replica, starts)
-        name = f"{replica.role}-{replica.rank}"
-        role = role or replica.role
-        shown = shown and self._shows_output
-        copier = OutputCopier(log, shown=shown) if shown or switches_log else None
-        with copier.streams() if copier else nullcontext(()) as streams:
-            process = start_process(run_role, (role, launch, str(log), environment, streams), name)
-        entry = _Entry(replica, process, log, starts)
-        self._entries[replica] = entry
-        entry.copier = copier
-        entry.termination_log = termination_log
-        return process.pid or 0
 
     def _reap(self, entry: _Entry) -> None:
         assert entry.process is not None

@@ -31,7 +31,7 @@ from backupsync.trace.migration import changed_computation
 from backupsync_client.console import LiteralConsole
 from backupsync_client.local.events import Observer
 from backupsync_client.local.job_setup import RunOptions, prepare, start
-from backupsync_client.local.state_directory import JobDirectory
+from backupsync_client.local.state_directory import JobDirectory, failure_of
 from backupsync_client.local.validation import differences
 
 _SECTIONS_WITHOUT_EFFECT = (
@@ -270,11 +270,10 @@ def _failure_message(status: JobStatus, ended: Ended | None) -> str:
     if ended is not None and ended.outcome == "Failed":
         return ended.message
     progress = status.progress
-    message = progress.message if progress is not None and progress.phase == "Failed" else ""
-    failed = (
-        f"{c.reason}: {c.message}" for c in status.conditions if (c.type, c.status) == ("Failed", "True")
-    )
-    return message or next(failed, f"the replay ended in phase {status.phase}")
+    if progress is not None and progress.phase == "Failed" and progress.message:
+        return progress.message
+    failure = failure_of(status)
+    return f"{failure.reason}: {failure.message}" if failure else f"the replay ended in phase {status.phase}"
 
 
 def _require_one_batch_size(trace: Path, history: History) -> None:

@@ -21,6 +21,7 @@ from pydantic import ValidationError
 from backupsync.checkpoints.layout import CheckpointKey, complete_checkpoints
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
+from backupsync.planner.lifecycle.types import JobCondition
 from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 from backupsync.planner.stragglers.types import WorkerHealth
@@ -30,12 +31,7 @@ from backupsync.runtime.file_status import exists, is_dir, is_symlink, names_in
 from backupsync.spec import BackupSyncJob, stored_job
 from backupsync.spec.retired import is_retired
 from backupsync.spec.store_urls import is_store_url
-from backupsync_client.local.files import (
-    JobLock,
-    exclusive_lock,
-    state_directory_error,
-    tail,
-)
+from backupsync_client.local.files import JobLock, exclusive_lock, state_directory_error, tail
 from backupsync_client.retired_jobs import refusal
 
 T = TypeVar("T")
@@ -93,6 +89,11 @@ def latest_checkpoint(directory: Path) -> int | None:
     """Return the iteration of the checkpoint that a job would resume from, or None if there is none."""
     keys = [key for entry in directory.glob("*") if (key := CheckpointKey.of(entry.name))]
     return max(keys).iteration if keys else None
+
+
+def failure_of(status: JobStatus) -> JobCondition | None:
+    """Return the condition that says why the job has failed, if it has."""
+    return next((c for c in status.conditions if c.type == "Failed" and c.status == "True"), None)
 
 
 def status_document(status: JobStatus) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from backupsync.trace import Iteration, Line, read_trace
 from backupsync_client.local.events import Observer, Snapshot
 from backupsync_client.local.job_setup import RunOptions, prepare, start
 from backupsync_client.local.signals import SecondInterrupt
-from backupsync_client.local.state_directory import JobDirectory, state_root
+from backupsync_client.local.state_directory import JobDirectory, failure_of, state_root
 from backupsync_client.local.warm_start import resolve_warm_start, without_continuing
 
 TRIAL_UPDATES: Final = 100
@@ -44,11 +44,8 @@ def run_trial(job: BackupSyncJob, manifest: Path, scratch: Path, options: RunOpt
             status = engine.run()
         except SecondInterrupt:
             raise KeyboardInterrupt from None
-    for condition in status.conditions:
-        if (condition.type, condition.status) == ("Failed", "True"):
-            raise BackupSyncError(
-                f"{manifest}: the trial run failed ({condition.reason}): {condition.message}"
-            )
+    if failure := failure_of(status):
+        raise BackupSyncError(f"{manifest}: the trial run failed ({failure.reason}): {failure.message}")
     if engine.interrupted and (status.progress is None or status.progress.iteration < TRIAL_UPDATES):
         raise KeyboardInterrupt
     lines = read_trace(directory.trace_file)

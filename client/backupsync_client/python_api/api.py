@@ -29,7 +29,7 @@ from backupsync.spec.overrides import Override, Overrides
 from backupsync_client.local.events import Event, Observer, Snapshot
 from backupsync_client.local.job_setup import RunOptions
 from backupsync_client.local.progress.summary import RunSummary
-from backupsync_client.local.state_directory import state_root
+from backupsync_client.local.state_directory import failure_of, state_root
 from backupsync_client.python_api import serialization
 from backupsync_client.python_api.job_process import RunRequest
 from backupsync_client.python_api.notebook_progress import default_progress
@@ -200,9 +200,9 @@ def _watch(pipe: Connection, observer: Observer) -> RunSummary:
 def _report_of(summary: RunSummary) -> Report:
     if summary.status.phase == "Succeeded" and summary.report is not None:
         return summary.report
-    failed = [c for c in summary.status.conditions if (c.type, c.status) == ("Failed", "True")]
-    reason = failed[0].reason if failed else "Stopped"
-    why = failed[0].message if failed else summary.resume_hint
+    failure = failure_of(summary.status)
+    reason = failure.reason if failure else "Stopped"
+    why = failure.message if failure else summary.resume_hint
     raise JobFailed(
         f"job {summary.job.metadata.name}: {reason}: {why}\nlogs: {summary.logs}", reason, summary.report
     )

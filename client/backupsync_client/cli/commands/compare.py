@@ -55,7 +55,10 @@ def compare_jobs(
     `train accuracy`. In JSON, it is `accuracy`, and the evaluation's is `evaluation/accuracy`.
     """
     backend = LocalBackend(state_root(state_dir))
-    results = [_run(backend.job(name)) for name in dict.fromkeys(jobs)]
+    results = []
+    for directory in map(backend.job, dict.fromkeys(jobs)):
+        manifest = directory.read_job().model_dump(mode="json", by_alias=True)
+        results.append((manifest, _result(directory, evaluates_last_update=not is_retired(manifest))))
     runs = compare(results)
     # With minBatchSize, the same number of iterations can mean very different amounts of training.
     balanced = any(manifest["spec"].get("training", {}).get("minBatchSize") for manifest, _ in results)
@@ -70,11 +73,6 @@ def _unwrapped_lines(table: Table) -> list[str]:
     with console.capture() as captured:
         console.print(table)
     return [line.rstrip() for line in captured.get().splitlines()]
-
-
-def _run(directory: JobDirectory) -> tuple[dict[str, Any], Result]:
-    manifest = directory.read_job().model_dump(mode="json", by_alias=True)
-    return manifest, _result(directory, evaluates_last_update=not is_retired(manifest))
 
 
 def _result(directory: JobDirectory, *, evaluates_last_update: bool) -> Result:
@@ -105,6 +103,7 @@ def _result_from_status(status: JobStatus, *, evaluates_last_update: bool) -> Re
     outdated = evaluated_at is not None and status.phase == "Succeeded" and evaluates_last_update
     missing = tuple(evaluated) if outdated else ()
     evaluated = {} if missing else evaluated
+    reasons_of_phase = (c.reason for c in status.conditions if c.type == status.phase and c.status == "True")
     return Result(
         outcome=None if status.active else status.phase,
         iterations=progress.iteration if progress else 0,
@@ -114,14 +113,7 @@ def _result_from_status(status: JobStatus, *, evaluates_last_update: bool) -> Re
         missing=missing,
         skipped_ratio=UNSET if progress is None or progress.skipped_ratio is None else progress.skipped_ratio,
         best=progress.best if progress else None,
-        reason=next(
-            (
-                condition.reason
-                for condition in status.conditions
-                if (condition.type, condition.status) == (status.phase, "True")
-            ),
-            "",
-        ),
+        reason=next(reasons_of_phase, ""),
     )
 
 

@@ -240,10 +240,10 @@ class _Selector:
         left_out |= self._included.left_out
         parents = _parents(files)
         empty = tuple(sorted({*scan.directories, *self._included.directories} - parents))
-        omissions = tuple(_omission_notes(left_out, files))
-        notes += (*omissions, *_exception_notes(left_out, files))
+        omissions, exceptions = _filter_notes(left_out, files)
+        notes += (*omissions, *exceptions)
         notes += tuple(self._argument_notes({*files, *parents, *empty}))
-        project = Project(tuple(files.values()), empty, notes, omissions)
+        project = Project(tuple(files.values()), empty, notes, tuple(omissions))
         self._check_size(project)
         return project
 
@@ -276,23 +276,20 @@ class _Selector:
                 )
 
 
-def _omission_notes(left_out: Mapping[str, Omission], files: _Files) -> Iterator[str]:
-    for reason, names in _by_reason(left_out):
+def _filter_notes(left_out: Mapping[str, Omission], files: _Files) -> tuple[list[str], list[str]]:
+    """Return the notes on what each reason has left out, and on what is uploaded in spite of it."""
+    omissions = []
+    exceptions = []
+    for reason in Omission:
+        if reason is Omission.CACHE:  # nobody misses a cache
+            continue
+        names = {name for name, why in left_out.items() if why is reason}
         if absent := sorted(names - files.keys()):
-            yield f"left out ({reason}): {_listed(absent)}"
-
-
-def _exception_notes(left_out: Mapping[str, Omission], files: _Files) -> Iterator[str]:
-    for reason, names in _by_reason(left_out):
+            omissions.append(f"left out ({reason}): {_listed(absent)}")
         directories = tuple(name for name in names if name.endswith("/"))
         if kept := [name for name in files if name in names or name.startswith(directories)]:
-            yield f"uploaded anyway, as part of the program ({reason}): {_listed(kept)}"
-
-
-def _by_reason(left_out: Mapping[str, Omission]) -> Iterator[tuple[Omission, set[str]]]:
-    for reason in Omission:
-        if reason is not Omission.CACHE:  # nobody misses a cache
-            yield reason, {name for name, why in left_out.items() if why is reason}
+            exceptions.append(f"uploaded anyway, as part of the program ({reason}): {_listed(kept)}")
+    return omissions, exceptions
 
 
 def _parents(names: Iterable[str]) -> set[str]:

@@ -24,7 +24,7 @@ from backupsync.spec.store_urls import is_store_url
 from backupsync_client.formatting import clock, count, format_metric, seconds
 from backupsync_client.job_details import recovery_remedy
 from backupsync_client.local.progress.details import stored_details
-from backupsync_client.local.state_directory import has_checkpoint, latest_checkpoint
+from backupsync_client.local.state_directory import failure_of, has_checkpoint, latest_checkpoint
 from backupsync_client.relevance import current_breakdown, without_minor_remedies
 from backupsync_client.status_view import WrappedFields, device_line, heading, render_job_time
 
@@ -58,16 +58,16 @@ def render_summary(summary: RunSummary) -> RenderableType:
     remedy = recovery_remedy(details)
     rule = job.straggler_rule
     time = job.job_time
-    if summary.report is not None and summary.report.iterations and not _is_trace_cut(summary):
-        parts += [_metrics(summary.report), _workers(summary.report)]
-        parts += _idle_workers(summary.report, summary.job.spec.aggregation.total)
-        parts += _missing_workers(summary.report)
-        parts += _data_shards(summary.report)
-        breakdown = current_breakdown(summary.report.time_breakdown or None, job.ranks, time)
+    if report := _usable_report(summary):
+        parts += [_metrics(report), _workers(report)]
+        parts += _idle_workers(report, summary.job.spec.aggregation.total)
+        parts += _missing_workers(report)
+        parts += _data_shards(report)
+        breakdown = current_breakdown(report.time_breakdown or None, job.ranks, time)
         parts += render_job_time(time, breakdown and without_minor_remedies(breakdown), rule, remedy)
-        backups = summary.report.final_backups
-        balanced = any(worker.batch_size for worker in summary.report.workers)  # such a job skips no passes
-        ddp = summary.report.ddp
+        backups = report.final_backups
+        balanced = any(worker.batch_size for worker in report.workers)  # such a job skips no passes
+        ddp = report.ddp
         if ddp and (backups or ddp.saved_seconds) and not balanced:
             parts.append(Text(describe_saving(ddp.saved_seconds, ddp.seconds, backups, ddp.work_left_out)))
     else:
@@ -86,6 +86,11 @@ def render_summary(summary: RunSummary) -> RenderableType:
     return Group(*parts)
 
 
+def _usable_report(summary: RunSummary) -> Report | None:
+    report = summary.report
+    return report if report and report.iterations and not _is_trace_cut(summary) else None
+
+
 def _is_trace_cut(summary: RunSummary) -> bool:
     """Whether the trace could not be written to the end, so that its figures are not those of the run."""
     progress = summary.status.progress
@@ -98,8 +103,7 @@ def _is_trace_cut(summary: RunSummary) -> bool:
 def _untrained(summary: RunSummary) -> list[Text]:
     progress = summary.status.progress
     untrained = progress.untrained if progress else None
-    report = summary.report
-    if report and report.ddp and report.iterations and not _is_trace_cut(summary):
+    if (report := _usable_report(summary)) and report.ddp:
         untrained = report.ddp.untrained
     return [Text(untrained.describe())] if untrained else []
 
@@ -156,18 +160,17 @@ def _resume_point(summary: RunSummary, iterations: int) -> Text:
 
 def _notes(summary: RunSummary) -> Iterator[Text]:
     """Yield a line for each of the run's warnings, without a remedy that its failure has already given."""
-    conditions = summary.status.conditions
-    failures = [c.message for c in conditions if (c.type, c.status) == ("Failed", "True")]
+    failure = failure_of(summary.status)
     for remark in _remarks(summary):
-        is_repeated = any(remark.remedy in failure for failure in failures)
+        is_repeated = failure is not None and remark.remedy in failure.message
         yield _labelled("note", remark.fact if is_repeated else remark.message, "yellow")
 
 
 def _remarks(summary: RunSummary) -> Sequence[Remark]:
     """Return the run's warnings from its report, and from its status if the report lacks iterations."""
     last = summary.status.progress.remarks if summary.status.progress is not None else ()
-    if summary.report is not None and summary.report.iterations and not _is_trace_cut(summary):
-        remarks = summary.report.remarks
+    if report := _usable_report(summary):
+        remarks = report.remarks
     else:
         traced = summary.report.remarks if summary.report is not None else ()
         remarks = list({r.reason: r for r in (*last, *traced, *summary.status.remarks)}.values())
