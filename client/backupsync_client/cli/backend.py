@@ -1,9 +1,6 @@
-"""The interface between the commands and a backend (local processes or Kubernetes)."""
+"""What the local and the Kubernetes backend receive from the commands, and what they return."""
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
-from pathlib import Path
-from typing import Annotated, Any, NamedTuple, Protocol
+from typing import Annotated, Any, NamedTuple
 
 import typer
 from msgspec import Struct
@@ -12,8 +9,7 @@ from rich.console import RenderableType
 from backupsync import reasons
 from backupsync.errors import BackupSyncError
 from backupsync.planner.lifecycle.types.observed import Role
-from backupsync.report.advisor_inputs import TraceStats
-from backupsync_client.cli.options import Output, Overwrite, ReaderImage
+from backupsync_client.cli.options import Overwrite, ReaderImage
 
 
 class CommandResult(Struct, frozen=True, kw_only=True):
@@ -144,52 +140,6 @@ class DeleteOptions(NamedTuple):
             metavar="SECONDS", help="Maximum time to wait for the deletion with --wait. (default: no limit)"
         ),
     ] = None
-
-
-class Backend(Protocol):
-    """What the commands can do with jobs, locally or on a cluster. Failures raise BackupSyncError."""
-
-    def list_jobs(self, *, all_namespaces: bool) -> CommandResult:
-        """List the jobs."""
-
-    def status(self, job: str, *, follow: bool) -> CommandResult:
-        """Show a job's status. With `follow`, wait until it has ended."""
-
-    def events(self, job: str) -> CommandResult:
-        """List a job's events in order."""
-
-    def explain(self, job: str) -> Sequence[str]:
-        """Return all details of a job's state, as the result of `backupsync explain -o json`."""
-
-    def describe(self, job: str, *, everything: bool) -> Sequence[str]:
-        """Return the lines that `backupsync explain` prints about a job."""
-
-    def print_logs(self, job: str, choice: LogOptions, output: Output) -> None:
-        """Print or stream a job's logs."""
-
-    def metrics_targets(self, job: str) -> list[dict[str, Any]]:
-        """Return the /metrics endpoints of a job's processes as Prometheus file_sd targets."""
-
-    def trace_stats(self, job: str) -> TraceStats:
-        """Measure step times and gradient noise from the job's trace (its log of gradients and updates)."""
-
-    def trace(self, job: str) -> AbstractContextManager[tuple[Path, bool]]:
-        """Provide the job's trace as a local file, and whether the job is still running."""
-
-    def is_starting(self, job: str) -> bool:
-        """Whether the job is still waiting to start training."""
-
-    def get_model(self, job: str, out: Path, choice: ModelOptions) -> Sequence[Path]:
-        """Write a job's model to the directory `out` as `get-model` does, and return the files."""
-
-    def scale(self, job: str, *, workers: int | None, backup_workers: int | None) -> CommandResult:
-        """Change a job's number of workers, of backup workers, or both. None leaves a number as it is."""
-
-    def suspend(self, job: str, *, wanted: bool) -> CommandResult:
-        """Suspend a job if `wanted` is true, or resume it if it is false."""
-
-    def delete(self, job: str, choice: DeleteOptions) -> CommandResult:
-        """Delete a job as `backupsync delete` does."""
 
 
 def describe_suspension(job: str, flags: str, *, before: bool, wanted: bool, refusal: str) -> str:

@@ -7,16 +7,17 @@ import inspect
 import os
 from collections.abc import Callable, Mapping
 from functools import partial, wraps
-from typing import Annotated, Any, Concatenate, Final, ParamSpec
+from typing import Annotated, Any, Concatenate, Final, ParamSpec, TypeAlias
 
 from backupsync.errors import BackupSyncError
 from backupsync.runtime.operating_system import require_linux
-from backupsync_client.cli.backend import Backend
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.local_backend import LocalBackend, job_directories
 from backupsync_client.cli.options import StateDir, backend_option, option_group, options_of
 from backupsync_client.local.state_directory import state_root
 
+Backend: TypeAlias = "LocalBackend | ClusterBackend"
+"""The two have the same methods, which raise BackupSyncError if they fail."""
 P = ParamSpec("P")
 TARGET_VARIABLE: Final = "BACKUPSYNC_TARGET"
 _Local = Annotated[

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any, Final, NamedTuple
 
+import msgspec
 import typer
 from msgspec import structs
 from rich.console import Group, RenderableType
@@ -28,7 +29,7 @@ from backupsync_client.cli.backend import (
 )
 from backupsync_client.cli.cluster_status import ENDED, event_line, follow_job, render_job, render_jobs
 from backupsync_client.cli.options import Output, backend_option
-from backupsync_client.cli.output import print_json_line, print_message, print_warning
+from backupsync_client.cli.output import print_message, print_warning
 from backupsync_client.cluster import Client, ClusterError, Job, LogLine, NotFound
 from backupsync_client.cluster.download import better_model_note
 
@@ -148,7 +149,7 @@ class ClusterBackend(NamedTuple):
             )
             for line in lines:
                 if output is Output.JSON:
-                    print_json_line(line)
+                    typer.echo(msgspec.json.encode(line).decode())
                 else:
                     typer.echo(_text_of(job, line, names_pod=choice.everyone))
 

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,7 +35,7 @@ from backupsync_client.cli.backend import (
     describe_suspension,
 )
 from backupsync_client.cli.options import Output
-from backupsync_client.cli.output import event_to_json, print_message, print_warning
+from backupsync_client.cli.output import print_message, print_warning
 from backupsync_client.cluster.download import (
     ModelRequest,
     better_model_note,
@@ -45,7 +46,7 @@ from backupsync_client.explain import detail_lines, explain
 from backupsync_client.job_details import JobDetails
 from backupsync_client.local import checkpoint_ownership
 from backupsync_client.local.aggregator_client import read_port
-from backupsync_client.local.events import read_events
+from backupsync_client.local.events import Event, read_events
 from backupsync_client.local.progress.details import read_details
 from backupsync_client.local.progress.reporters import event_line
 from backupsync_client.local.progress.status import render_status
@@ -220,7 +221,7 @@ class LocalBackend(Struct, frozen=True):
         """List the job's events."""
         events = [*read_events(self.job(job).events_file)]
         return CommandResult(
-            text=[event_line(event) for event in events], data=[event_to_json(event) for event in events]
+            text=[event_line(event) for event in events], data=[*map(_event_as_json, events)]
         )
 
     def explain(self, job: str) -> Sequence[str]:
@@ -436,3 +437,10 @@ def _delete(directory: JobDirectory, checkpoints: bool) -> Path | str | None:
 def _target(job: str, port: int, replica: ReplicaId) -> dict[str, Any]:
     labels = names.target_labels("local", job, replica)
     return {"targets": [f"127.0.0.1:{port}"], "labels": labels}
+
+
+def _event_as_json(event: Event) -> dict[str, Any]:
+    """Return an event with keys like those of a cluster's."""
+    timestamp = datetime.fromtimestamp(event.at, UTC).isoformat().replace("+00:00", "Z")
+    fields = {name: getattr(event, name) for name in ("kind", "reason", "message", "detail")}
+    return {"time": timestamp, **fields}

@@ -3,8 +3,7 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import msgspec
 import typer
@@ -19,7 +18,6 @@ from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.help import Sections, write_sections
 from backupsync_client.cli.options import Output
 from backupsync_client.console import LiteralConsole, print_text
-from backupsync_client.local.events import Event
 from backupsync_client.local.signals import SecondInterrupt
 
 BAD_INPUT = 2
@@ -35,7 +33,12 @@ class CommandGroup(TyperGroup):
         try:
             return super().invoke(ctx)
         except BackupSyncError as error:
-            exit_with_error(error)
+            console = LiteralConsole(stderr=True, soft_wrap=True)
+            if isinstance(error, DocumentError):
+                _show_problems(console, error)
+            else:
+                console.print(_error_text(str(error)))
+            raise typer.Exit(BAD_INPUT) from None
         except (KeyboardInterrupt, SecondInterrupt):
             raise typer.Exit(INTERRUPTED) from None
 
@@ -58,21 +61,11 @@ def print_warning(text: str) -> None:
     print_message(f"warning: {text}")
 
 
-def exit_with_error(error: BackupSyncError) -> NoReturn:
-    """Print the error and exit with code 2."""
-    console = LiteralConsole(stderr=True, soft_wrap=True)
-    if isinstance(error, DocumentError):
-        show_problems(console, error)
-    else:
-        console.print(_error_text(str(error)))
-    raise typer.Exit(BAD_INPUT) from None
-
-
 def _error_text(message: str) -> Text:
     return Text.assemble(("error:", "bold red"), " ", message)
 
 
-def show_problems(console: Console, error: DocumentError) -> None:
+def _show_problems(console: Console, error: DocumentError) -> None:
     """Print a document's first problems: several on a terminal as a table, and otherwise as lines."""
     count = len(error.problems)
     listed = error.problems[:LISTED_PROBLEMS]
@@ -97,11 +90,6 @@ def print_json(value: Any) -> None:
     typer.echo(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
 
 
-def print_json_line(value: Any) -> None:
-    """Print a struct as one line of JSON."""
-    typer.echo(msgspec.json.encode(value).decode())
-
-
 def print_result(result: CommandResult, output: Output) -> None:
     """Print a command's result as text or JSON, and exit if its exit code is not 0."""
     if output is Output.JSON:
@@ -115,18 +103,6 @@ def print_result(result: CommandResult, output: Output) -> None:
         print_message(result.note)
     if result.exit_code:
         raise typer.Exit(result.exit_code)
-
-
-def event_to_json(event: Event) -> dict[str, Any]:
-    """Convert a local job's event to a dict for `-o json`, with keys like those of a cluster event."""
-    timestamp = datetime.fromtimestamp(event.at, UTC).isoformat().replace("+00:00", "Z")
-    return {
-        "time": timestamp,
-        "kind": event.kind,
-        "reason": event.reason,
-        "message": event.message,
-        "detail": event.detail,
-    }
 
 
 @contextmanager

@@ -17,8 +17,8 @@ from backupsync.errors import BackupSyncError
 from backupsync.runtime.file_status import is_dir
 from backupsync.runtime.formatting import format_size
 from backupsync.spec.store_urls import is_store_url, store_url_problem
-from backupsync_client.cli.backend import Backend, CommandResult, ModelOptions
-from backupsync_client.cli.backend_selection import with_cluster_default
+from backupsync_client.cli.backend import CommandResult, ModelOptions
+from backupsync_client.cli.backend_selection import Backend, with_cluster_default
 from backupsync_client.cli.cluster_backend import ClusterBackend
 from backupsync_client.cli.local_backend import LocalBackend
 from backupsync_client.cli.options import JobName, Output, OutputOption, ReaderImage, option_group
@@ -154,7 +154,6 @@ def checkpoints(
         with jobs.client(announce=bool(remove)) as client:
             runs = client.checkpoints(job, remove=remove or (), image=image)
     else:
-        assert isinstance(jobs, LocalBackend)
         runs = _local_runs(jobs, job, remove, image)
     text: list[str] = []
     for run in runs:

@@ -12,8 +12,8 @@ import typer
 from backupsync.errors import BackupSyncError
 from backupsync.report.time_series import metric_samples
 from backupsync.trace import Header, Resumed, read_trace
-from backupsync_client.cli.backend import Backend, CommandResult
-from backupsync_client.cli.backend_selection import with_backend, with_local_default
+from backupsync_client.cli.backend import CommandResult
+from backupsync_client.cli.backend_selection import Backend, with_backend, with_local_default
 from backupsync_client.cli.options import JobName, Output, OutputOption
 from backupsync_client.cli.output import print_message, print_result
 from backupsync_client.console import print_text

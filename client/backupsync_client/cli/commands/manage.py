@@ -5,8 +5,8 @@ from typing import Annotated
 import typer
 
 from backupsync.errors import BackupSyncError
-from backupsync_client.cli.backend import Backend, DeleteOptions
-from backupsync_client.cli.backend_selection import with_backend
+from backupsync_client.cli.backend import DeleteOptions
+from backupsync_client.cli.backend_selection import Backend, with_backend
 from backupsync_client.cli.options import JobName, Output, OutputOption, option_group
 from backupsync_client.cli.output import print_result
 

@@ -17,8 +17,7 @@ from backupsync.planner.kube.cluster_backend import expected_job
 from backupsync.report.advisor_inputs import TraceStats, read_trace_stats, require_synchronous
 from backupsync.spec.overrides import Overrides
 from backupsync.trace import read_trace
-from backupsync_client.cli.backend import Backend
-from backupsync_client.cli.backend_selection import with_local_default
+from backupsync_client.cli.backend_selection import Backend, with_local_default
 from backupsync_client.cli.job_source import JobSource
 from backupsync_client.cli.options import Output, OutputOption, PlotOption, SetOption, parse_overrides
 from backupsync_client.cli.output import print_json, print_message

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from backupsync_client.cli.backend import Backend, LogOptions
-from backupsync_client.cli.backend_selection import with_backend
+from backupsync_client.cli.backend import LogOptions
+from backupsync_client.cli.backend_selection import Backend, with_backend
 from backupsync_client.cli.options import JobName, Output, OutputOption, option_group
 from backupsync_client.cli.output import print_json, print_result
 from backupsync_client.console import print_text
