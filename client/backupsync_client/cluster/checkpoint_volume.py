@@ -287,13 +287,11 @@ def deleted_job(connection: Connection, name: str, image: str | None) -> Object:
     namespace = connection.namespace
     claim = claim_name(name)
     path = paths.core(namespace, "persistentvolumeclaims", claim)
-    try:
-        connection.request("GET", path, f"claim {claim}")
-    except NotFound as error:
+    if connection.find(path, f"claim {claim}") is None:
         raise NotFound(
             f"job {name} in namespace {namespace}: not found, and neither is its PersistentVolumeClaim "
             f"{claim}"
-        ) from error
+        )
     if image is None:
         raise NotFound(
             f"job {name} in namespace {namespace} was deleted, but its checkpoints are on "

@@ -218,8 +218,7 @@ class Client:
             The jobs, sorted by namespace and name.
         """
         path = paths.jobs(None if all_namespaces else self.namespace)
-        listing = self._connection.request("GET", path, "jobs")
-        jobs = [job_of(document) for document in listing.get("items") or []]
+        jobs = [job_of(document) for document in self._connection.items(path, "jobs")]
         return sorted(jobs, key=lambda job: (job.namespace, job.name))
 
     def wait(

@@ -25,6 +25,7 @@ from backupsync_client.cluster.access.auth import Impersonation, Login
 from backupsync_client.cluster.errors import (
     ClusterError,
     Forbidden,
+    NotFound,
     NotInstalled,
     Unreachable,
     to_error,
@@ -106,6 +107,17 @@ class Connection:
                 f"{what}: {self.host} is not a Kubernetes API server: {data[:80]!r}"
             ) from error
         return document
+
+    def find(self, path: str, what: str) -> Object | None:
+        """Return the object at `path`, or None if it does not exist."""
+        with suppress(NotFound):
+            return self.request("GET", path, what)
+        return None
+
+    def items(self, path: str, what: str, selector: str = "") -> list[Object]:
+        """Return the objects in the collection at `path`, or those whose labels match a `selector`."""
+        query = [("labelSelector", selector)] if selector else []
+        return self.request("GET", path, what, query=query).get("items") or []
 
     @contextmanager
     def stream(

@@ -55,11 +55,8 @@ def _find_claim(connection: Connection, job: str) -> Object | None:
     """Return the checkpoint claim of the jobs with this name, unless it is gone or is being deleted."""
     name = names.claim_name(job)
     path = paths.core(connection.namespace, "persistentvolumeclaims", name)
-    try:
-        claim = connection.request("GET", path, f"claim {name}")
-    except NotFound:
-        return None
-    return None if claim["metadata"].get("deletionTimestamp") else claim
+    claim = connection.find(path, f"claim {name}")
+    return None if claim is None or claim["metadata"].get("deletionTimestamp") else claim
 
 
 def _creator(claim: Object) -> str | None:
@@ -105,12 +102,11 @@ def request_deletion(connection: Connection, job: Job) -> None:
 
 def _wait_until_deleted(connection: Connection, job: Job, deadline: float | None) -> None:
     pods = paths.core(connection.namespace, "pods")
-    query = (("labelSelector", f"{names.UID_LABEL}={job.uid}"),)
     retry = RetryPolicy()
     remaining_pods: list[Object] = []
     while True:
         try:
-            remaining_pods = connection.request("GET", pods, "pods", query=query).get("items") or []
+            remaining_pods = connection.items(pods, "pods", f"{names.UID_LABEL}={job.uid}")
             if not remaining_pods and _is_gone(connection, job):
                 return
             retry.record_success()

@@ -19,7 +19,7 @@ _TERMINATION_TIME: Final = timedelta(minutes=5)
 def list_events(connection: Connection, job: Job) -> list[Event]:
     """Return the Events of the job, its pods and its checkpoint PersistentVolumeClaim, oldest first."""
     path = paths.core(job.namespace, "events")
-    documents = connection.request("GET", path, f"events of job {job.name}").get("items") or []
+    documents = connection.items(path, f"events of job {job.name}")
     about_job = [document for document in documents if belongs_to_job(document, job)]
     # Timestamps have whole seconds, so events of the same second keep the order in which they were written.
     about_job.sort(key=lambda document: (document.get("metadata") or {}).get("resourceVersion", "").zfill(20))

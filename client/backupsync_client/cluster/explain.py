@@ -58,10 +58,10 @@ def list_leases(connection: Connection, namespace: str = "") -> list[Lease] | No
     """Return the Leases of all operators, or at least those in `namespace`; None if none can be read."""
     for path in (paths.leases(), paths.leases(namespace or connection.namespace)):
         try:
-            listing = connection.request("GET", path, "leases", query=(("labelSelector", LEASE_LABEL),))
+            documents = connection.items(path, "leases", LEASE_LABEL)
         except ClusterError:  # usually Forbidden: users need no access to the operator's namespace
             continue
-        return [_parse_lease(document) for document in listing.get("items") or []] or None
+        return [_parse_lease(document) for document in documents] or None
     return None
 
 

@@ -44,10 +44,9 @@ class Endpoint(Struct, frozen=True, kw_only=True):
 def list_pods(connection: Connection, namespace: str, job: str, uid: str = "") -> list[tuple[ReplicaId, Pod]]:
     """Return a job's pods by role, rank and attempt. `uid` excludes older jobs with the same name."""
     uid_selector = f",{names.UID_LABEL}={uid}" if uid else ""
-    query = (("labelSelector", f"{names.JOB_LABEL}={job},{names.ROLE_LABEL}{uid_selector}"),)
-    listing = connection.request("GET", paths.core(namespace, "pods"), f"pods of job {job}", query=query)
+    selector = f"{names.JOB_LABEL}={job},{names.ROLE_LABEL}{uid_selector}"
     pods = []
-    for pod in listing.get("items") or []:
+    for pod in connection.items(paths.core(namespace, "pods"), f"pods of job {job}", selector):
         labels = pod["metadata"].get("labels") or {}
         if replica := names.replica_of(labels) or retired_replica(labels):
             pods.append((replica, pod))

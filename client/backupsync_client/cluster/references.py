@@ -1,7 +1,6 @@
 """Checks the Secrets, the claims and the program's ConfigMap that a job's pods refer to."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -102,11 +101,9 @@ def claim_warnings(job: Object) -> list[str]:
 
 
 def find_object(connection: Connection, namespace: str, kind: str, name: str) -> Object | None:
-    """Return the named Secret, ConfigMap or PersistentVolumeClaim, or None if it does not exist."""
+    """Return an object of a core kind, such as a Secret, or None if it does not exist."""
     path = paths.core(namespace, f"{kind.lower()}s", name)
-    with suppress(NotFound):
-        return with_retries(partial(connection.request, "GET", path, f"{kind} {name}"))
-    return None
+    return with_retries(partial(connection.find, path, f"{kind} {name}"))
 
 
 def _problem(reference: Reference, document: Object | None, namespace: str) -> str:

@@ -276,10 +276,7 @@ def _apply(connection: Connection, document: dict[str, Any], namespace: str) -> 
     kind = str(document.get("kind"))
     name = str((document.get("metadata") or {}).get("name"))
     what = f"{kind} {name}"
-    try:
-        resources = connection.request("GET", paths.discovery(version), what).get("resources") or []
-    except NotFound:
-        resources = []
+    resources = (connection.find(paths.discovery(version), what) or {}).get("resources") or []
     resource = next((r for r in resources if r["kind"] == kind and "/" not in r["name"]), None)
     if resource is None:
         raise Invalid(f"{what}: this cluster has no resource {kind} in {version}")
@@ -295,18 +292,14 @@ def _create_config_map(connection: Connection, config_map: Object) -> None:
     """Create the program's ConfigMap, first deleting one left by an older job with the same name."""
     meta = config_map["metadata"]
     what = f"ConfigMap {meta['name']}"
-    try:
-        existing = connection.request("GET", _path(config_map["metadata"]), what)["metadata"]
-    except NotFound:
-        existing = None
-    if existing is not None:
-        if (existing.get("labels") or {}).get(names.MANAGED_BY_LABEL) != program_configmap.MANAGER:
+    if existing := connection.find(_path(meta), what):
+        if value_at(existing, "metadata", "labels", names.MANAGED_BY_LABEL) != program_configmap.MANAGER:
             raise Conflict(
                 f"{what}: exists in namespace {meta['namespace']} but was not created by `submit`; rename "
                 "it, name it in spec.program.configMap, or pass --no-program"
             )
         # An updated one might still be garbage-collected with its owner.
-        _delete_config_map(connection, existing)
+        _delete_config_map(connection, existing["metadata"])
     path = paths.core(meta["namespace"], "configmaps")
     connection.request("POST", path, what, query=_CREATE, body=config_map)
 

@@ -45,7 +45,7 @@ def clear_node(connection: Connection, node: str) -> list[Suspicion]:
 def _operator_leases(connection: Connection) -> list[Object]:
     """Return the Leases of all operators, or those in the namespace if that is all the user may list."""
     try:
-        leases = _list_leases(connection, None)
+        leases = connection.items(paths.leases(), "suspected nodes", LEASE_LABEL)
     except Forbidden:
         return _leases_in_namespace(connection)
     if not leases:
@@ -59,7 +59,7 @@ def _operator_leases(connection: Connection) -> list[Object]:
 def _leases_in_namespace(connection: Connection) -> list[Object]:
     namespace = connection.namespace
     try:
-        leases = _list_leases(connection, namespace)
+        leases = connection.items(paths.leases(namespace), "suspected nodes", LEASE_LABEL)
     except Forbidden as error:
         if not _lacks_permission(error):
             raise
@@ -74,12 +74,6 @@ def _leases_in_namespace(connection: Connection) -> list[Object]:
             f"namespaces to find one; {_OTHER_NAMESPACE}"
         )
     return leases
-
-
-def _list_leases(connection: Connection, namespace: str | None) -> list[Object]:
-    query = (("labelSelector", LEASE_LABEL),)
-    listing = connection.request("GET", paths.leases(namespace), "suspected nodes", query=query)
-    return list(listing.get("items") or ())
 
 
 def _lacks_permission(error: Forbidden) -> bool:

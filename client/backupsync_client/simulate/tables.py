@@ -27,7 +27,7 @@ def render(result: Comparison) -> Iterator[str]:
     )
     yield ""
     ranked = sorted(result.totals, key=lambda line: line.time_ratio)
-    yield from table(HEADINGS, [_total(line) for line in ranked])
+    yield from _table_of([_total(line) for line in ranked])
     yield from ("", *_LEGEND, "")
     if len(result.scenarios) > 1:
         yield from _job_times(result)
@@ -72,7 +72,7 @@ def render_cluster(results: Sequence[ScenarioResult]) -> list[str]:
     lines = [f"Simulated {jobs} per row in mode Enforce (first random seed: {results[0].first_seed}).", ""]
     for is_ddp, title in ((False, "With a parameter server:"), (True, "In DDP mode:")):
         if rows := [_cluster_row(result) for result in results if result.ddp == is_ddp]:
-            lines += [title, "", *table(_CLUSTER_HEADINGS, rows), ""]
+            lines += [title, "", *_table_of(rows), ""]
     lines += [*_CLUSTER_LEGEND, ""]
     return lines + _described({result.scenario: result.description for result in results})
 
@@ -82,28 +82,19 @@ def _described(descriptions: Mapping[str, str]) -> list[str]:
     return [f"{name:{width}}  {what}" for name, what in descriptions.items()]
 
 
-def _cluster_row(result: ScenarioResult) -> tuple[str, ...]:
-    ratios = (result.time_ratio, result.time_over_never_acting)
+def _cluster_row(result: ScenarioResult) -> dict[str, str]:
     failures = [job.failure for job in result.jobs if job.failure]
-    return (
-        result.scenario,
-        *(NONE if ratio is None else f"{ratio:.3f}" for ratio in ratios),
-        f"{fmean(job.replacements for job in result.jobs):.1f}",
-        f"{fmean(job.withdrawals for job in result.jobs):.1f}",
-        str(sum(job.repeated_steps for job in result.jobs)),
-        f"{len(failures)} ({', '.join(sorted(set(failures)))})" if failures else "0",
-    )
+    return {
+        "scenario": result.scenario,
+        "over healthy": _ratio(result.time_ratio),
+        "over never acting": _ratio(result.time_over_never_acting),
+        "replacements": f"{fmean(job.replacements for job in result.jobs):.1f}",
+        "withdrawals": f"{fmean(job.withdrawals for job in result.jobs):.1f}",
+        "repeated steps": str(sum(job.repeated_steps for job in result.jobs)),
+        "failures": f"{len(failures)} ({', '.join(sorted(set(failures)))})" if failures else "0",
+    }
 
 
-_CLUSTER_HEADINGS = (
-    "scenario",
-    "over healthy",
-    "over never acting",
-    "replacements",
-    "withdrawals",
-    "repeated steps",
-    "failures",
-)
 _CLUSTER_LEGEND = (
     "The time of the jobs that finished is given over their time on healthy machines, and over their time if",
     "no worker is replaced. Replacements are new pods that trained, and withdrawals are those deleted before",
@@ -116,36 +107,25 @@ def render_spot(results: Sequence[SpotResult]) -> list[str]:
     first = results[0]
     jobs = format_count(len(first.jobs), "job")
     lines = [f"Simulated {jobs} of {first.hours:g} h per row (first random seed: {first.first_seed}).", ""]
-    lines += [*table(_SPOT_HEADINGS, [_spot_row(result) for result in results]), "", *_SPOT_LEGEND, ""]
+    lines += [*_table_of([_spot_row(result) for result in results]), "", *_SPOT_LEGEND, ""]
     return lines + _described({result.scenario: result.description for result in results})
 
 
-def _spot_row(result: SpotResult) -> tuple[str, ...]:
+def _spot_row(result: SpotResult) -> dict[str, str]:
     default_deadline = RunPolicy().pending_deadline_seconds
-    return (
-        result.scenario,
-        result.policy,
-        f"{result.workers} + {result.backup_workers}",
-        f"{result.trained_share:.3f}",
-        f"{result.trained_share_fixed_pass:.3f}",
-        f"{fmean(job.lost_machines for job in result.jobs):.1f}",
-        f"{fmean(job.returns_to_checkpoint for job in result.jobs):.1f}",
-        str(sum(job.longest_standstill_seconds > default_deadline for job in result.jobs)),
-        str(sum(job.failure is not None for job in result.jobs)),
-    )
+    return {
+        "scenario": result.scenario,
+        "policy": result.policy,
+        "N + b": f"{result.workers} + {result.backup_workers}",
+        "with minBatchSize": f"{result.trained_share:.3f}",
+        "without": f"{result.trained_share_fixed_pass:.3f}",
+        "losses": f"{fmean(job.lost_machines for job in result.jobs):.1f}",
+        "returns": f"{fmean(job.returns_to_checkpoint for job in result.jobs):.1f}",
+        "long waits": str(sum(job.longest_standstill_seconds > default_deadline for job in result.jobs)),
+        "failures": str(sum(job.failure is not None for job in result.jobs)),
+    }
 
 
-_SPOT_HEADINGS = (
-    "scenario",
-    "policy",
-    "N + b",
-    "with minBatchSize",
-    "without",
-    "losses",
-    "returns",
-    "long waits",
-    "failures",
-)
 _SPOT_LEGEND = (
     "Both figures are the share of the paid machine time whose steps are kept. With minBatchSize, a pass",
     "takes a time proportional to its examples; without it, workers take whole mini-batches. Lost machines",
@@ -174,7 +154,7 @@ def _choices(result: Sweep) -> Iterator[str]:
         ]
         rows.append((str(b), str(choice.workers), f"{choice.iteration_seconds:.3g}", *marked))
     noise = ("no noise", f"noise {result.machines}", f"noise {4 * result.machines}", "very noisy")
-    yield from table(("b", "N", "s / iteration", *noise), rows)
+    yield from _table(("b", "N", "s / iteration", *noise), rows)
     yield ""
 
 
@@ -182,18 +162,6 @@ SWEEP_LEGEND = (
     "The last four columns show how much faster training reaches the same quality than without backup",
     "workers; * marks the best. The noisier the gradients, the more it costs to drop some. Use the column",
     "closest to your job's gradient noise scale, which `backupsync status` shows.",
-)
-HEADINGS = (
-    "rule",
-    "false positives",
-    "detected",
-    "median delay",
-    "max delay",
-    "median delay (iterations)",
-    "actions",
-    "ineffective",
-    "time saved",
-    "job time",
 )
 _LEGEND = (
     "The rules are ranked by job time: the time that the jobs took, over their time on healthy machines.",
@@ -203,19 +171,19 @@ _LEGEND = (
 )
 
 
-def _total(line: RuleResult) -> tuple[str, ...]:
-    return (
-        line.rule,
-        f"{line.false_per_10000:.2f}",
-        f"{line.found} of {line.stragglers}",
-        _number(line.delay_windows_median),
-        _number(line.delay_windows_max),
-        _number(line.delay_iterations_median),
-        str(line.steps),
-        str(line.futile_steps),
-        f"{line.saved:.1%}",
-        f"{line.time_ratio:.3f}",
-    )
+def _total(line: RuleResult) -> dict[str, str]:
+    return {
+        "rule": line.rule,
+        "false positives": f"{line.false_per_10000:.2f}",
+        "detected": f"{line.found} of {line.stragglers}",
+        "median delay": _number(line.delay_windows_median),
+        "max delay": _number(line.delay_windows_max),
+        "median delay (iterations)": _number(line.delay_iterations_median),
+        "actions": str(line.steps),
+        "ineffective": str(line.futile_steps),
+        "time saved": f"{line.saved:.1%}",
+        "job time": f"{line.time_ratio:.3f}",
+    }
 
 
 def _false(line: RuleResult) -> str:
@@ -233,12 +201,19 @@ def _matrix(result: Comparison, cell: Callable[[RuleResult], str]) -> Iterator[s
     """Yield a table of `cell` by scenario and rule, without the rows that have no value."""
     cells = {(line.scenario, line.rule): cell(line) for line in result.lines}
     rows = [(name, *(cells[name, rule] for rule in result.rules)) for name in result.scenarios]
-    yield from table(("scenario", *result.rules), [row for row in rows if set(row[1:]) != {NONE}])
+    yield from _table(("scenario", *result.rules), [row for row in rows if set(row[1:]) != {NONE}])
 
 
-def table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    """Yield the lines of a Markdown table, with all columns but the first aligned right."""
-    yield from markdown_table(headings, rows, right=range(1, len(headings)), pad=True).splitlines()
+def _table_of(rows: Sequence[Mapping[str, str]]) -> list[str]:
+    return _table(list(rows[0]), [list(row.values()) for row in rows])
+
+
+def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
+    return markdown_table(headings, rows, right=range(1, len(headings)), pad=True).splitlines()
+
+
+def _ratio(value: float | None) -> str:
+    return NONE if value is None else f"{value:.3f}"
 
 
 def _number(value: float | None) -> str:

@@ -7,10 +7,11 @@ from typing import Final
 
 from backupsync import reasons
 from backupsync.planner.kube import names, pod_status
+from backupsync.spec.pods import value_at
 from backupsync_client.cluster import paths
 from backupsync_client.cluster.connection import Connection, Object, with_retries
 from backupsync_client.cluster.deletion import request_deletion
-from backupsync_client.cluster.errors import ClusterError, Ended, Forbidden, NotFound, TimedOut
+from backupsync_client.cluster.errors import ClusterError, Ended, Forbidden, TimedOut
 from backupsync_client.cluster.pod_exec import CommandOutput, Container
 from backupsync_client.cluster.references import find_object
 from backupsync_client.cluster.types import job_of
@@ -155,13 +156,10 @@ def _check_claim(connection: Connection, job: Object) -> None:
 
 def _running_pod(connection: Connection, job: Object) -> Object | None:
     name = names.upload_name(job["metadata"]["name"])
-    path = paths.core(connection.namespace, "pods", name)
-    with suppress(NotFound):
-        pod = with_retries(lambda: connection.request("GET", path, f"pod {name}"))
-        ours = (pod["metadata"].get("labels") or {}).get(names.UID_LABEL) == job["metadata"]["uid"]
-        if ours and pod_status.runs(pod.get("status") or {}, names.UPLOAD_CONTAINER):
-            return pod
-    return None
+    pod = find_object(connection, connection.namespace, "pod", name)
+    if pod is None or value_at(pod, "metadata", "labels", names.UID_LABEL) != job["metadata"]["uid"]:
+        return None
+    return pod if pod_status.runs(pod.get("status") or {}, names.UPLOAD_CONTAINER) else None
 
 
 def _send(connection: Connection, job: Object, pod: Object, archive: bytes, progress: UploadProgress) -> None:
