@@ -38,7 +38,7 @@ _TOO_MANY_ROWS: Final = f"exceeds the limit of {MAX_ROWS:,} rows; {_SHORTEN}"
 _ONE_ROW: Final = f"write one row with {', '.join(COLUMNS)} on each line"
 
 
-class TableRow(NamedTuple):
+class _TableRow(NamedTuple):
     """A non-empty row of a CSV file: its line number, and its cells in `COLUMNS` by name."""
 
     line: int
@@ -70,17 +70,19 @@ def _names(line: str, delimiter: str) -> list[str]:
     return [_UNIT.sub(r"\1", name) for name in names]
 
 
-def _rows(lines: Iterable[str], names: Sequence[str], lines_above: int, delimiter: str) -> Iterator[TableRow]:
+def _rows(
+    lines: Iterable[str], names: Sequence[str], lines_above: int, delimiter: str
+) -> Iterator[_TableRow]:
     reader = csv.reader((f"{line}\n" for line in lines), delimiter=delimiter, skipinitialspace=True)
     for raw_cells in reader:
         cells = [cell.strip() for cell in raw_cells]
         if any(cells):
             surplus = sum(map(bool, cells[len(names) :]))
             wanted = {name: cell for name, cell in zip(names, cells, strict=False) if name in COLUMNS}
-            yield TableRow(lines_above + reader.line_num, wanted, surplus)
+            yield _TableRow(lines_above + reader.line_num, wanted, surplus)
 
 
-def decimal_mark(numbers: Iterable[tuple[int, str]], delimiter: str) -> str:
+def _decimal_mark(numbers: Iterable[tuple[int, str]], delimiter: str) -> str:
     """Return the decimal mark of a column's (line, text) cells. Raises ValueError if it is ambiguous."""
     clear_marks: dict[str, tuple[int, str]] = {}
     ambiguous: tuple[int, str] | None = None
@@ -111,7 +113,7 @@ def decimal_mark(numbers: Iterable[tuple[int, str]], delimiter: str) -> str:
     )
 
 
-def plain_number(number: str, mark: str) -> str:
+def _plain_number(number: str, mark: str) -> str:
     """Rewrite `number` with a decimal point and no thousands separators, unless those are misplaced."""
     other = "," if mark == "." else "."
     if other in number and not re.fullmatch(rf"[-+]?\d{{1,3}}(\{other}\d{{3}})+(\{mark}\d*)?", number):
@@ -186,14 +188,14 @@ def _table(text: str) -> Iterator[tuple[int, Any]]:
         raise _Unusable(f"line {header}", repr(heading.strip()[:60]), why)
     rows = list(islice(_rows(lines[header:], _names(heading, delimiter), header, delimiter), MAX_ROWS + 1))
     try:
-        mark = decimal_mark(((row.line, row.cells.get("seconds", "")) for row in rows), delimiter)
+        mark = _decimal_mark(((row.line, row.cells.get("seconds", "")) for row in rows), delimiter)
     except ValueError as error:
         raise _Unusable("column seconds", "", str(error)) from error
     for row in rows:
         if row.surplus:
             why = "has more values than columns; a number with a decimal comma must be quoted"
             raise _Unusable(f"line {row.line}", "", why)
-        yield row.line, row.cells | {"seconds": plain_number(row.cells.get("seconds", ""), mark)}
+        yield row.line, row.cells | {"seconds": _plain_number(row.cells.get("seconds", ""), mark)}
 
 
 def _jsonl(text: str) -> Iterator[tuple[int, Any]]:

@@ -103,8 +103,7 @@ def _try_to_detect() -> Gpus:
     return Gpus()
 
 
-def endpoint_of(spec: JobSpec, port: int, runtime: Path) -> str:
-    """Return the aggregator's ZeroMQ endpoint: TCP on `port`, or a socket in the directory `runtime`."""
+def _endpoint_of(spec: JobSpec, port: int, runtime: Path) -> str:
     if spec.aggregation.wire.transport is Transport.TCP:
         return f"tcp://127.0.0.1:{port}"
     return f"ipc://{runtime}/aggregator"
@@ -274,7 +273,7 @@ class LaunchBuilder:
             "uid": self._settings.uid,
             "manifest": job.model_dump(mode="json", by_alias=True),
             "key_file": str(self._directory.key_file),
-            "endpoint": endpoint_of(job.spec, self._settings.endpoint_port, self._runtime),
+            "endpoint": _endpoint_of(job.spec, self._settings.endpoint_port, self._runtime),
             "log_format": self._log_format,
             "standalone": self._settings.standalone if job.spec.is_ddp else msgspec.UNSET,
         }

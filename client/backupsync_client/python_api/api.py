@@ -4,12 +4,14 @@ The engine runs in a separate process, so it does not touch the caller's signals
 sees the environment at the time of the call, and several threads can each run a job.
 """
 
+import io
 import json
 import os
 import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Mapping
 from contextlib import closing
 from multiprocessing import Pipe
@@ -22,19 +24,24 @@ from backupsync.protocol.launch_config import WORKER_VARIABLE
 from backupsync.report import Report
 from backupsync.runtime.inherited_attributes import VARIABLE
 from backupsync.runtime.operating_system import require_linux
-from backupsync.spec import BackupSyncJob, load_manifest
+from backupsync.spec import BackupSyncJob, JobSpec, load_manifest
 from backupsync.spec.job import API_VERSION, KIND
 from backupsync.spec.manifest import parse_manifest_file
 from backupsync.spec.overrides import Override, Overrides
+from backupsync_client.console import LiteralConsole
 from backupsync_client.local.events import Event, Observer, Snapshot
 from backupsync_client.local.job_setup import RunOptions
+from backupsync_client.local.program_output import OutputPrinter
+from backupsync_client.local.progress.reporters import LiveProgress, PlainProgress
+from backupsync_client.local.progress.status import render
 from backupsync_client.local.progress.summary import RunSummary
 from backupsync_client.local.state_directory import failure_of, state_root
 from backupsync_client.python_api import serialization
 from backupsync_client.python_api.job_process import RunRequest
-from backupsync_client.python_api.notebook_progress import default_progress
 
 _ASSIGNED: Final = "assigned.pickle"
+_EVERY_SECONDS: Final = 0.5
+_WIDTH: Final = 96
 
 
 class JobFailed(BackupSyncError):  # noqa: N818 -- a public name
@@ -206,3 +213,49 @@ def _report_of(summary: RunSummary) -> Report:
     raise JobFailed(
         f"job {summary.job.metadata.name}: {reason}: {why}\nlogs: {summary.logs}", reason, summary.report
     )
+
+
+def default_progress(spec: JobSpec | None = None) -> Observer:
+    """Return the display for a notebook, terminal or log. A DDP script may draw its own progress bars."""
+    if LiteralConsole().is_jupyter:
+        return NotebookProgress()
+    redraws = sys.stderr.isatty() and not (spec and spec.is_ddp)
+    return LiveProgress() if redraws else PlainProgress()
+
+
+class NotebookProgress(Observer):
+    """Shows a job's progress in a Jupyter notebook, below the cell that runs it."""
+
+    def __init__(self) -> None:
+        display: Any = sys.modules["IPython.display"].display
+        self._output = display({"text/plain": "starting …"}, raw=True, display_id=True)
+        self._warnings = PlainProgress()
+        self._program_output = OutputPrinter()
+        self._newest: Snapshot | None = None
+        self._drawn_at = 0.0
+
+    def show(self, snapshot: Snapshot) -> None:
+        """Print the program's new output, and draw the latest state at most twice a second."""
+        self._program_output.write(snapshot.output)
+        self._newest = snapshot
+        if time.monotonic() - self._drawn_at >= _EVERY_SECONDS:
+            self._draw(snapshot)
+
+    def show_event(self, event: Event) -> None:
+        """Print the event if it is a warning."""
+        if event.kind == "Warning":
+            self._warnings.show_event(event)
+
+    def close(self) -> None:
+        """Draw the final state."""
+        if self._newest is not None:
+            self._draw(self._newest)
+
+    def _draw(self, snapshot: Snapshot) -> None:
+        console = LiteralConsole(
+            file=io.StringIO(), record=True, width=_WIDTH, force_jupyter=False, color_system="truecolor"
+        )
+        console.print(render(snapshot, 16, _WIDTH))
+        html = console.export_html(inline_styles=True, code_format="<pre>{code}</pre>", clear=False)
+        self._output.update({"text/html": html, "text/plain": console.export_text()}, raw=True)
+        self._drawn_at = time.monotonic()

@@ -21,7 +21,7 @@ from backupsync.planner.kube.checkpoint_storage import (
 )
 from backupsync.spec.defaults import defaults_of
 from backupsync_client.cli.app import app
-from backupsync_client.cluster import replacement, resume
+from backupsync_client.cluster import replacement
 from backupsync_client.cluster.checkpoint_volume import owned_by, parse_job, submitted_job
 
 from .cluster_objects import JOBS
@@ -402,7 +402,7 @@ def test_a_deleted_job_is_resumed_from_the_annotation_on_its_claim(fake):
 
 
 def test_a_deleted_job_is_resumed_from_the_claims_in_its_object_store(fake, tmp_path, monkeypatch):
-    monkeypatch.setattr(resume, "ObjectStore", lambda _: ObjectStore(f"file://{tmp_path}/run"))
+    monkeypatch.setattr(replacement, "ObjectStore", lambda _: ObjectStore(f"file://{tmp_path}/run"))
     Path("job.yaml").write_text(manifest_text("workers: 1"))
     options = "--resume --name train --set checkpoint.path=s3://bucket/run"
     assert mentions(submit(options, "job.yaml").stderr, "has no checkpoints")

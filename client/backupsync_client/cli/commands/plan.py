@@ -1,7 +1,7 @@
 """`backupsync plan`: analyzes a run, and recommends settings for it.
 
-`plan_advice.py` predicts the alternatives, and `plan_choice.py` chooses among them. `plan_output.py` explains
-the choice, and ends with the options from `plan_settings.py`. They need numpy, so they are imported late.
+`plan_advice.py` predicts the alternatives, and chooses among them. `plan_output.py` explains the choice, and
+ends with the options from `plan_settings.py`. They need numpy, so they are imported late.
 """
 
 import math
@@ -127,8 +127,7 @@ def plan(
             "--virtual; pass only one of them"
         )
     run = _analyze(jobs, job, trace, virtual, settings)
-    from backupsync_client.cli.commands.plan_advice import Network, advise_job
-    from backupsync_client.cli.commands.plan_choice import Plan
+    from backupsync_client.cli.commands.plan_advice import Network, Plan, advise_job
     from backupsync_client.cli.commands.plan_output import print_plan
 
     network = Network(machines or len(run.stats.times), link, exchange, dedicated_shards)

@@ -9,8 +9,7 @@ from backupsync.analysis.shard_advisor import ShardAdvice
 from backupsync.report.advisor_inputs import TraceStats
 from backupsync.spec import suggestions
 from backupsync.spec.aggregation import MAX_WORKERS
-from backupsync_client.cli.commands.plan_advice import Network
-from backupsync_client.cli.commands.plan_choice import Plan
+from backupsync_client.cli.commands.plan_advice import Network, Plan
 from backupsync_client.cli.commands.plan_settings import set_options
 from backupsync_client.cli.output import print_message
 from backupsync_client.console import print_text

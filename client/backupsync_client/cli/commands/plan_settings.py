@@ -9,7 +9,7 @@ from backupsync.analysis.backup_advisor import Split
 from backupsync.spec import BackupSyncJob, JobSpec, Mode, Scaling, TrainingSpec, suggestions
 from backupsync.spec.stragglers import StragglerMode
 from backupsync.spec.worker_minimum import minimum_workers
-from backupsync_client.cli.commands.plan_choice import Plan
+from backupsync_client.cli.commands.plan_advice import Plan
 
 _NAME_STEM_LENGTH: Final = 40
 """The characters of a job's name that a suggested name keeps, so that a suffix such as `-h8` fits."""

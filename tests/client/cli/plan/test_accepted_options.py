@@ -19,8 +19,7 @@ from backupsync.spec.overrides import Overrides
 from backupsync.spec.short_forms import with_shards
 from backupsync.trace import Gradient, read_trace
 from backupsync_client.cli.app import app
-from backupsync_client.cli.commands.plan_advice import Network, advise_job
-from backupsync_client.cli.commands.plan_choice import Plan
+from backupsync_client.cli.commands.plan_advice import Network, Plan, advise_job
 from backupsync_client.cli.commands.plan_settings import set_options
 
 from .plan_runs import call, exchanges_of, pasted, run_with_slowdowns, traffic_of
