@@ -11,20 +11,7 @@ from backupsync import reasons
 from backupsync.analysis.run_warnings import RunContext, RunCounters, warnings_for
 from backupsync.inject import Place, as_profile, ideal_step_seconds, local_node
 from backupsync.reasons import Remark
-from backupsync.report.model import (
-    Arrival,
-    BatchStatistics,
-    CurvePoint,
-    DataShardsReport,
-    DdpReport,
-    EvaluationPoint,
-    Inherited,
-    LoggedPoint,
-    RedistributionReport,
-    Report,
-    Staleness,
-    WorkerReport,
-)
+from backupsync.report import model
 from backupsync.report.stats import Curve, Histogram, Join, averaged, downsample, mean, newest
 from backupsync.report.trace_accumulator import Accumulator
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
@@ -32,7 +19,7 @@ from backupsync.trace import Header, Line
 
 MAX_IDEAL_DRAWS: Final = 200_000
 """The most injected step times to compute for the ideal. A longer run's iterations are sampled evenly."""
-_P = TypeVar("_P", EvaluationPoint, LoggedPoint)
+_P = TypeVar("_P", model.EvaluationPoint, model.LoggedPoint)
 MAX_POINTS: Final = 500
 _PERCENTS: Final = [percent / 100 for percent in range(101)]
 _MIN_UNCENSORED: Final = 5
@@ -76,7 +63,7 @@ def _initial_size(aggregation: Mapping[str, Any]) -> tuple[int, int]:
     return int(aggregation.get("workers", 1)), int(aggregation.get("backupWorkers", 0))
 
 
-def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
+def from_trace(lines: Iterable[Line], name: str | None = None) -> model.Report:
     """Build the report of a run.
 
     Args:
@@ -100,7 +87,7 @@ def from_trace(lines: Iterable[Line], name: str | None = None) -> Report:
     )
 
 
-def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
+def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> model.Report:
     header = accumulator.header
     ended = accumulator.ended
     counters = accumulator.counters
@@ -135,14 +122,14 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     knows_coverage = knows_start and not (has_doubts or has_failed_on_data or counters.has_own_data)
     required, backups = _initial_size(aggregation)
     final_size = sums.sizes[-1][1:] if sums.sizes else (required, backups)
-    return Report(
+    return model.Report(
         name=name or header.job,
         mode=mode,
         required=required,
         backup_workers=backups,
         resized_to=None if final_size == (required, backups) else final_size,
         iterations=sums.updates,
-        inherited=Inherited(sums.inherited_updates, sums.inherited_examples)
+        inherited=model.Inherited(sums.inherited_updates, sums.inherited_examples)
         if sums.inherited_updates
         else UNSET,
         iteration_seconds=sums.seconds.summary(),
@@ -170,9 +157,9 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
         staleness=_staleness(sums) if mode == "Async" else None,
         arrivals=[] if mode == "Async" else _arrivals(sums.arrivals, [times for _, times in statistics]),
         curve=_curve(sums),
-        evaluations=_points(EvaluationPoint, sums.evaluations, newest, sums.start),
-        logged=_points(LoggedPoint, sums.logged, averaged, sums.start),
-        training=_points(LoggedPoint, sums.curve, averaged, sums.start),
+        evaluations=_points(model.EvaluationPoint, sums.evaluations, newest, sums.start),
+        logged=_points(model.LoggedPoint, sums.logged, averaged, sums.start),
+        training=_points(model.LoggedPoint, sums.curve, averaged, sums.start),
         best=ended.best if ended and ended.best else None,
         batches={outcome: _batches(sums.batches.get(outcome)) for outcome in ("accepted", "dropped")},
         loss_difference=sums.difference.mean(),
@@ -186,37 +173,37 @@ def _report(accumulator: Accumulator, sums: Totals, name: str | None) -> Report:
     )
 
 
-def _redistribution(sums: Totals) -> RedistributionReport | None:
+def _redistribution(sums: Totals) -> model.RedistributionReport | None:
     iterations = min(sums.redistributed, sums.updates)  # a compacted trace keeps rolled-back times
     if not iterations:
         return None
     usual_count = sums.seconds.size - sums.redistributed
     usual_seconds = (sums.seconds.mean() or 0.0) * sums.seconds.size - sums.redistributed_seconds
-    return RedistributionReport(
+    return model.RedistributionReport(
         iterations=iterations,
         mean_seconds=sums.redistributed_seconds / sums.redistributed,
         usual_mean_seconds=usual_seconds / usual_count if usual_count else None,
     )
 
 
-def _data_shards(sums: Totals) -> DataShardsReport | None:
+def _data_shards(sums: Totals) -> model.DataShardsReport | None:
     examples = sum(sums.data_shard_examples)
     if not examples:
         return None
-    return DataShardsReport(
+    return model.DataShardsReport(
         shares=[own / examples for own in sums.data_shard_examples],
         handovers=sums.handovers,
         inexact_handovers=sums.inexact_handovers,
     )
 
 
-def _for_ddp(report: Report, counters: RunCounters) -> Report:
+def _for_ddp(report: model.Report, counters: RunCounters) -> model.Report:
     """Add a DDP job's figures, and remove the ideal times, as DDP waits for every forward pass."""
     ranks = counters.ranks
     skipped = counters.skipped_ratio
     return structs.replace(
         report,
-        ddp=DdpReport(
+        ddp=model.DdpReport(
             skipped_ratio=skipped,
             seconds=counters.ddp_seconds,
             saved_seconds=counters.saving(report.final_backups),
@@ -246,9 +233,9 @@ def _final(sums: Totals, *, succeeded: bool) -> dict[str, float]:
     return final if is_outdated else final | sums.evaluated
 
 
-def _worker(rank: int, sums: RankTotals, batch_size: int | None) -> WorkerReport:
+def _worker(rank: int, sums: RankTotals, batch_size: int | None) -> model.WorkerReport:
     compute = sums.uncensored if sums.uncensored.size >= _MIN_UNCENSORED else sums.whole
-    return WorkerReport(
+    return model.WorkerReport(
         rank=rank,
         accepted=sums.outcomes.get("accepted", 0),
         dropped=sums.outcomes.get("dropped", 0),
@@ -259,33 +246,37 @@ def _worker(rank: int, sums: RankTotals, batch_size: int | None) -> WorkerReport
     )
 
 
-def _staleness(sums: Totals) -> Staleness | None:
+def _staleness(sums: Totals) -> model.Staleness | None:
     average = sums.staleness.mean()
-    return None if average is None else Staleness(average, sums.stalest)
+    return None if average is None else model.Staleness(average, sums.stalest)
 
 
-def _arrivals(histograms: list[Histogram], ideal: list[list[float]]) -> list[Arrival]:
+def _arrivals(histograms: list[Histogram], ideal: list[list[float]]) -> list[model.Arrival]:
     arrivals = []
     for k, histogram in enumerate(histograms, 1):
         p10, p50, p90 = histogram.quantiles((0.1, 0.5, 0.9))
         ideal_mean = mean([times[k - 1] for times in ideal if len(times) >= k])
         average = histogram.mean() or 0.0
         arrivals.append(
-            Arrival(k=k, count=histogram.size, mean=average, p10=p10, p50=p50, p90=p90, ideal_mean=ideal_mean)
+            model.Arrival(
+                k=k, count=histogram.size, mean=average, p10=p10, p50=p50, p90=p90, ideal_mean=ideal_mean
+            )
         )
     return arrivals
 
 
-def _batches(batches: BatchTotals | None) -> BatchStatistics:
+def _batches(batches: BatchTotals | None) -> model.BatchStatistics:
     totals = batches or BatchTotals()
-    return BatchStatistics(
+    return model.BatchStatistics(
         count=totals.count, examples_mean=totals.examples.mean(), loss_mean=totals.loss.mean()
     )
 
 
-def _curve(sums: Totals) -> list[CurvePoint]:
+def _curve(sums: Totals) -> list[model.CurvePoint]:
     points = downsample(sums.curve.points, MAX_POINTS, averaged)
-    return [CurvePoint(point.at - sums.start, point.examples, point.means().get("loss")) for point in points]
+    return [
+        model.CurvePoint(point.at - sums.start, point.examples, point.means().get("loss")) for point in points
+    ]
 
 
 def _points(kind: type[_P], curve: Curve, join: Join, start: float) -> list[_P]:

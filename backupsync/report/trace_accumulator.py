@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from backupsync import trace
 from backupsync.analysis.run_warnings import RunCounters
 from backupsync.analysis.run_warnings.counters import CANCELLED_EVALUATIONS
 from backupsync.protocol.batch_ranges import batch_index
@@ -14,24 +15,6 @@ from backupsync.report.stats import Histogram, Point, averaged, mean, newest
 from backupsync.report.trace_history import RollbackFilter, open_trace
 from backupsync.report.trace_totals import BatchTotals, RankTotals, Totals
 from backupsync.spec.retired import is_retired
-from backupsync.trace import (
-    HANDOVER_EVENT,
-    INEXACT_HANDOVER_EVENT,
-    REDISTRIBUTED_NOTE,
-    Ended,
-    Evaluation,
-    Gradient,
-    Header,
-    Iteration,
-    LeftOut,
-    Line,
-    Membership,
-    Regrouped,
-    Resized,
-    Resumed,
-    Summary,
-    Waiting,
-)
 
 INCOMPLETE_REASONS: Final = frozenset({"abandoned", "ended", "not-live"})
 """The drop reasons of gradients that never arrived in full, and so have no size, loss or time."""
@@ -49,9 +32,9 @@ class Arrivals:
     def __init__(self, closed: float = -1) -> None:
         self.closed = closed
         """The latest iteration that was added to the totals. Later gradients for it are ignored."""
-        self._open: dict[int, list[Gradient]] = defaultdict(list)
+        self._open: dict[int, list[trace.Gradient]] = defaultdict(list)
 
-    def add(self, gradients: list[Gradient]) -> None:
+    def add(self, gradients: list[trace.Gradient]) -> None:
         """Buffer the gradients that arrived in full, were not refused, and belong to an open iteration."""
         for gradient in gradients:
             is_complete = gradient.outcome != "refused" and gradient.reason not in INCOMPLETE_REASONS
@@ -74,11 +57,11 @@ class Arrivals:
         sums.difference.add([difference for difference in differences if difference is not None])
 
 
-def _arrival_times(gradients: list[Gradient]) -> list[float]:
+def _arrival_times(gradients: list[trace.Gradient]) -> list[float]:
     return sorted([line.arrival_seconds for line in gradients if line.arrival_seconds is not None])
 
 
-def _difference(gradients: list[Gradient]) -> float | None:
+def _difference(gradients: list[trace.Gradient]) -> float | None:
     """Return the mean loss of an iteration's dropped gradients minus that of its accepted ones."""
     dropped = _mean_loss(gradients, "dropped")
     if dropped is None:
@@ -87,11 +70,11 @@ def _difference(gradients: list[Gradient]) -> float | None:
     return None if accepted is None else dropped - accepted
 
 
-def _mean_loss(gradients: list[Gradient], outcome: str) -> float | None:
+def _mean_loss(gradients: list[trace.Gradient], outcome: str) -> float | None:
     return mean([line.loss for line in gradients if line.outcome == outcome and line.loss is not None])
 
 
-def _pieces(gradient: Gradient) -> list[tuple[int, float]]:
+def _pieces(gradient: trace.Gradient) -> list[tuple[int, float]]:
     """Return (mini-batch index, fraction of a full batch) for each mini-batch that a gradient covers."""
     if not gradient.share:
         return [(gradient.ticket, 1)]
@@ -99,7 +82,7 @@ def _pieces(gradient: Gradient) -> list[tuple[int, float]]:
     return [(batch_index(ticket), share) for ticket, share in pieces]
 
 
-def _indices(gradients: Iterable[Gradient]) -> list[int]:
+def _indices(gradients: Iterable[trace.Gradient]) -> list[int]:
     return [index for gradient in gradients for index, _ in _pieces(gradient)]
 
 
@@ -113,7 +96,7 @@ class DecidedTickets:
         self._decided: set[int] = set()
         self._unfinished: set[int] = set()
 
-    def add(self, gradients: list[Gradient], sums: Totals) -> None:
+    def add(self, gradients: list[trace.Gradient], sums: Totals) -> None:
         """Count the mini-batches that these gradients cover in `sums`."""
         decided = _indices(gradient for gradient in gradients if gradient.reason != "ended")
         if self._has_gaps:
@@ -147,7 +130,7 @@ class DecidedTickets:
         self._decided.add(batch_index(ticket))
         sums.highest = max(sums.highest, batch_index(ticket))
 
-    def regroup(self, line: Regrouped, sums: Totals) -> None:
+    def regroup(self, line: trace.Regrouped, sums: Totals) -> None:
         """Convert the mini-batch counts in `sums` to the new batch size after the job has changed it."""
         self._decided = set()
         self._unfinished = set()
@@ -174,20 +157,20 @@ class DecidedTickets:
 class Accumulator:
     """Adds up a trace's lines into the totals for a report, without those that a resume rolled back."""
 
-    def __init__(self, header: Header, resumed: Sequence[int]) -> None:
+    def __init__(self, header: trace.Header, resumed: Sequence[int]) -> None:
         self.header = header
-        self.ended: Ended | None = None
+        self.ended: trace.Ended | None = None
         self.counters = RunCounters()
         self._filter = RollbackFilter(resumed)
         self._sums = Totals()
-        self._gradients: list[Gradient] = []
-        self._updates: list[Iteration] = []
+        self._gradients: list[trace.Gradient] = []
+        self._updates: list[trace.Iteration] = []
         self._arrivals = Arrivals()
         self.retired = RetiredRun() if is_retired(header.manifest) else None
         self._tickets = DecidedTickets(header.batches_per_epoch, has_gaps=self.retired is not None)
 
     @classmethod
-    def of(cls, lines: Iterable[Line]) -> "Accumulator":
+    def of(cls, lines: Iterable[trace.Line]) -> "Accumulator":
         """Add up all lines of a trace. Raises TraceError if the first is not the header."""
         header, rest, resumed = open_trace(lines)
         accumulator = cls(header, resumed)
@@ -195,26 +178,28 @@ class Accumulator:
             accumulator.take(line)
         return accumulator
 
-    def take(self, line: Line) -> None:
+    def take(self, line: trace.Line) -> None:
         """Add one trace line to the totals, unless a resume from a checkpoint has undone it."""
         kind = type(line)
-        if self._sums.began is None and isinstance(line, Iteration):
+        if self._sums.began is None and isinstance(line, trace.Iteration):
             self._sums.began = line.at - line.seconds
-        if (kind is Resumed or self._filter.rollback_from != math.inf) and not self._filter.accept(line):
+        if (kind is trace.Resumed or self._filter.rollback_from != math.inf) and not self._filter.accept(
+            line
+        ):
             return
         self.counters.take(line)
         if self.retired is not None:
             self.retired.take(line)
-        if isinstance(line, Gradient):
+        if isinstance(line, trace.Gradient):
             self._gradients.append(line)
             if len(self._gradients) >= _GRADIENTS_PER_FLUSH:
                 self._flush()
-        elif isinstance(line, Iteration):
+        elif isinstance(line, trace.Iteration):
             self._updates.append(line)
-        elif isinstance(line, Membership):
-            self._sums.handovers += line.event == HANDOVER_EVENT
-            self._sums.inexact_handovers += line.event == INEXACT_HANDOVER_EVENT
-        elif kind is not Waiting:
+        elif isinstance(line, trace.Membership):
+            self._sums.handovers += line.event == trace.HANDOVER_EVENT
+            self._sums.inexact_handovers += line.event == trace.INEXACT_HANDOVER_EVENT
+        elif kind is not trace.Waiting:
             self._flush()
             self._take_rare(line)
 
@@ -226,34 +211,34 @@ class Accumulator:
         self._sums.account = self.counters.dump()
         return self._sums
 
-    def _take_rare(self, line: Line) -> None:
+    def _take_rare(self, line: trace.Line) -> None:
         match line:
-            case Evaluation(error=None):
+            case trace.Evaluation(error=None):
                 self._evaluation(line)
-            case Evaluation() if line.error not in CANCELLED_EVALUATIONS:
+            case trace.Evaluation() if line.error not in CANCELLED_EVALUATIONS:
                 points = self._sums.evaluations.points
                 if not points or points[-1].iteration < line.iteration:  # the latest evaluation has failed
                     self._sums.evaluated = {}
-            case Resized():
+            case trace.Resized():
                 self._sums.sizes.append((line.iteration, line.required, line.backups))
-            case Resumed(examples=int(examples), finished=int(finished)) if self._sums.began is None:
+            case trace.Resumed(examples=int(examples), finished=int(finished)) if self._sums.began is None:
                 self.ended = None
                 self._sums.inherit(line.iteration, examples, finished)
-            case Resumed():
+            case trace.Resumed():
                 self.ended = None
                 self._sums.resumes += 1
                 if line.iteration < self._sums.updates:
                     self._sums.rewind(line.iteration)
                     self._arrivals.closed = line.iteration - 1
-            case Regrouped():
+            case trace.Regrouped():
                 self._tickets.regroup(line, self._sums)
-            case LeftOut() if line.error == SKIPPED_BATCH:
+            case trace.LeftOut() if line.error == SKIPPED_BATCH:
                 self._tickets.add_skipped(line.ticket, self._sums)
-            case Summary():  # it replaces all earlier lines
+            case trace.Summary():  # it replaces all earlier lines
                 self._sums = Totals.load(line)
                 self._arrivals = Arrivals(line.iteration - 1)
                 self.counters = RunCounters.load(self._sums.account)
-            case Ended():
+            case trace.Ended():
                 self.ended = line
 
     def _flush(self) -> None:
@@ -275,8 +260,8 @@ class Accumulator:
             self._count_updates(updates)
             self._arrivals.close(updates[-1].iteration - LATE_ITERATIONS, self._sums)
 
-    def _count_gradients(self, gradients: list[Gradient]) -> None:
-        groups: dict[tuple[int, int, str, str | None], list[Gradient]] = defaultdict(list)
+    def _count_gradients(self, gradients: list[trace.Gradient]) -> None:
+        groups: dict[tuple[int, int, str, str | None], list[trace.Gradient]] = defaultdict(list)
         for gradient in gradients:
             groups[gradient.rank, gradient.attempt, gradient.outcome, gradient.reason].append(gradient)
         for (number, attempt, outcome, reason), group in groups.items():
@@ -295,7 +280,7 @@ class Accumulator:
                 batches.loss.add([gradient.loss for gradient in group if gradient.loss is not None])
                 rank.take(group)
 
-    def _count_data_shards(self, gradients: list[Gradient]) -> None:
+    def _count_data_shards(self, gradients: list[trace.Gradient]) -> None:
         for gradient in gradients:
             if not gradient.data_shards or gradient.outcome != "accepted":
                 continue
@@ -304,12 +289,12 @@ class Accumulator:
                     self._sums.data_shard_examples = [0.0] * total
                 self._sums.data_shard_examples[index] += gradient.examples / len(gradient.data_shards)
 
-    def _count_updates(self, updates: list[Iteration]) -> None:
+    def _count_updates(self, updates: list[trace.Iteration]) -> None:
         sums = self._sums
         sums.updates += len(updates)
         sums.loss = updates[-1].loss
         sums.seconds.extend([line.seconds for line in updates])
-        redistributed = [line.seconds for line in updates if line.note == REDISTRIBUTED_NOTE]
+        redistributed = [line.seconds for line in updates if line.note == trace.REDISTRIBUTED_NOTE]
         sums.redistributed += len(redistributed)
         sums.redistributed_seconds += sum(redistributed)
         updates_per_point = sums.curve.updates_per_point
@@ -329,7 +314,7 @@ class Accumulator:
                 values = {name: (value, 1) for name, value in line.logged.items()}
                 sums.logged.add(_point(line, 1, values), averaged)
 
-    def _evaluation(self, line: Evaluation) -> None:
+    def _evaluation(self, line: trace.Evaluation) -> None:
         sums = self._sums
         sums.evaluated = line.metrics
         point = sums.curve.at(line.iteration)
@@ -343,6 +328,6 @@ class Accumulator:
         sums.evaluations.add(Point(1, at, line.iteration, examples, 0, values), newest)
 
 
-def _point(last: Iteration, count: int, values: dict[str, tuple[float, int]]) -> Point:
-    needed = last.required if last.note == REDISTRIBUTED_NOTE else min(last.accepted, last.required)
+def _point(last: trace.Iteration, count: int, values: dict[str, tuple[float, int]]) -> Point:
+    needed = last.required if last.note == trace.REDISTRIBUTED_NOTE else min(last.accepted, last.required)
     return Point(count, last.at, last.iteration + 1, last.examples, needed, values)

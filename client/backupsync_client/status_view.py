@@ -21,18 +21,7 @@ from backupsync.protocol.status_fields import AppliedRule, JobTime, Member
 from backupsync.report.comparison import label_metrics
 from backupsync.runtime.formatting import format_ranks, format_size, percent, shorten
 from backupsync.runtime.logs import printable
-from backupsync_client.formatting import (
-    clock,
-    count,
-    fraction_done,
-    hang_text,
-    job_time_lines,
-    lost_ratios,
-    missed_saving_lines,
-    number,
-    seconds,
-    skipping_fields,
-)
+from backupsync_client import formatting
 from backupsync_client.job_types import Condition
 from backupsync_client.relevance import is_normal
 
@@ -144,7 +133,7 @@ def _columns(width: int, *, active: bool) -> tuple[_Column[WorkerRow], ...]:
         ),
         _Column("pod", lambda row: _word(row.phase, _PHASES), lambda row: not _is_process(row), "left"),
         _Column("node", _node, lambda row: row.node, "left", shrinks=True),
-        _Column("accepted", lambda row: count(row.accepted), _sends_gradients),
+        _Column("accepted", lambda row: formatting.count(row.accepted), _sends_gradients),
         _Column(
             "used", lambda row: _share(row, 16 if width >= 100 else 8), _is_process, "left", min_width=78
         ),
@@ -152,7 +141,7 @@ def _columns(width: int, *, active: bool) -> tuple[_Column[WorkerRow], ...]:
         _Column("skipped", _skipped, lambda row: row.skipped_ratio is not None),
         _counter_column("refused", lambda row: row.refused, "red"),
         _Column("batch", lambda row: str(row.batch_size or "–"), lambda row: row.batch_size, rare=True),
-        _Column("step p50", lambda row: seconds(row.busy_p50_seconds), _is_process),
+        _Column("step p50", lambda row: formatting.seconds(row.busy_p50_seconds), _is_process),
         *_failure_columns(),
         _counter_column("restarts", lambda row: row.restarts),
         _Column("time lost", _time_lost, shows_loss, rare=True),
@@ -172,8 +161,8 @@ def _shard_columns(*, active: bool) -> tuple[_Column[ShardRow], ...]:
         _Column("served by", lambda row: _index(row.served_by), _is_taken_over, rare=True),
         _Column("mirror", lambda row: _index(row.mirrored_by), _is_mirrored, rare=True),
         _Column("parameters", _parameters, lambda row: row.parameter_bytes, min_width=57),
-        _Column("step p50", lambda row: seconds(row.step_seconds), _is_timed, min_width=45),
-        _Column("delay p50", lambda row: seconds(row.delay_seconds), _is_timed),
+        _Column("step p50", lambda row: formatting.seconds(row.step_seconds), _is_timed, min_width=45),
+        _Column("delay p50", lambda row: formatting.seconds(row.delay_seconds), _is_timed),
         *_failure_columns(),
         _Column("", lambda row: Text("slow" if row.slow else "", style="bold red"), justify="left"),
     )
@@ -264,7 +253,7 @@ def _counter_column(heading: str, number: Callable[[Any], int], style: str = "ye
 
 
 def _counted(number: int, style: str) -> Text:
-    return Text(count(number), style=style if number else "dim")
+    return Text(formatting.count(number), style=style if number else "dim")
 
 
 def _attempt(row: WorkerRow | ShardRow) -> Text:
@@ -319,18 +308,18 @@ def heading(name: str, phase: str) -> Text:
 
 def progress_bar(status: AggregatorStatus, *, is_rate_known: bool) -> RenderableType:
     """Render the progress bar with the iteration and, if they are known, the rate and remaining time."""
-    share = fraction_done(status)
+    share = formatting.fraction_done(status)
     bar = Table.grid(padding=(0, 1), expand=True)
     bar.add_column(ratio=1)
     bar.add_column(justify="right", no_wrap=True)
-    total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
-    words = Text.assemble("iteration ", (f"{count(status.iteration)}{total}", "bold"))
+    total = f"/{formatting.count(status.iterations_total)}" if status.iterations_total else ""
+    words = Text.assemble("iteration ", (f"{formatting.count(status.iteration)}{total}", "bold"))
     if status.data_epochs is not None:
         words.append(f"  epoch {status.data_epochs:,.2f}")
     if is_rate_known and status.phase not in ("Suspended", "Succeeded", "Failed"):
         words.append(f"  {status.rate:.3g}/s")
         if status.eta_seconds is not None:
-            words.append(f"  {clock(status.eta_seconds)} left", "dim")
+            words.append(f"  {formatting.clock(status.eta_seconds)} left", "dim")
     line = ProgressBar(total=None if share is None else 1.0, completed=share or 0.0, pulse=share is None)
     bar.add_row(line, words)
     return bar
@@ -340,23 +329,23 @@ def metrics_line(status: AggregatorStatus) -> RenderableType:
     """Render the loss, learning rate, metrics and evaluation results side by side."""
     flow = WrappedFields()
     values = {"loss": status.loss, "lr": status.learning_rate, "gradient norm": status.gradient_norm}
-    pairs = {name: number(value) for name, value in values.items() if value is not None}
-    if skipping := skipping_fields(status, status.backups):
+    pairs = {name: formatting.number(value) for name, value in values.items() if value is not None}
+    if skipping := formatting.skipping_fields(status, status.backups):
         pairs |= skipping
     else:
-        pairs["examples"] = count(status.examples)
+        pairs["examples"] = formatting.count(status.examples)
     if status.virtual is not None:
-        pairs["virtual time"] = clock(status.virtual.seconds)
+        pairs["virtual time"] = formatting.clock(status.virtual.seconds)
     if status.noise_scale is not None:
         pairs["noise scale"] = str(status.noise_scale)
     logged, evaluated = label_metrics(status.metrics, status.evaluation)
-    pairs |= {key: number(figure) for key, figure in sorted(logged.items())}
+    pairs |= {key: formatting.number(figure) for key, figure in sorted(logged.items())}
     for name, text in pairs.items():
         flow.add(name, text)
     for name, value in sorted(evaluated.items()):
-        flow.add(name, number(value), "bold green")
+        flow.add(name, formatting.number(value), "bold green")
     if status.evaluation and status.older_evaluation is not None:
-        flow.add("evaluated at iteration", count(status.older_evaluation))
+        flow.add("evaluated at iteration", formatting.count(status.older_evaluation))
     if status.best is not None:
         flow.add("best", str(status.best), "bold green")
     return flow
@@ -364,7 +353,7 @@ def metrics_line(status: AggregatorStatus) -> RenderableType:
 
 def hang_lines(status: AggregatorStatus, *, active: bool) -> list[Text]:
     """Render why an `active` job is not advancing, such as a hang and its remedy."""
-    text = hang_text(status) if active else ""
+    text = formatting.hang_text(status) if active else ""
     if not text:
         return []
     if status.hang is None:
@@ -380,12 +369,12 @@ def render_job_time(
     `remedy` is for a large cause of lost time that has no finding, such as restarts.
     """
     if breakdown is None or not breakdown.findings:
-        lines = [Text(line) for line in job_time_lines(time, breakdown, rule)]
+        lines = [Text(line) for line in formatting.job_time_lines(time, breakdown, rule)]
         return [lines[0], *_remedy_line(remedy), *lines[1:]] if lines else []
     table = Table.grid(padding=(0, 1, 0, 0))
     table.add_column(justify="right", width=5)
     table.add_column(overflow="fold", max_width=120)
-    for finding in breakdown.scaled_findings(*lost_ratios(time)):
+    for finding in breakdown.scaled_findings(*formatting.lost_ratios(time)):
         table.add_row(
             finding_percent(finding.ratio),
             Text(printable(finding.message)),
@@ -395,8 +384,8 @@ def render_job_time(
             table.add_row("", Text(note))
         if finding.remedy:
             table.add_row("", Text(f"remedy: {finding.remedy}", "dim"))
-    account = Text(describe_shares(breakdown.shares(*lost_ratios(time))))
-    return [account, *_remedy_line(remedy), table, *map(Text, missed_saving_lines(rule))]
+    account = Text(describe_shares(breakdown.shares(*formatting.lost_ratios(time))))
+    return [account, *_remedy_line(remedy), table, *map(Text, formatting.missed_saving_lines(rule))]
 
 
 def _remedy_line(remedy: str) -> list[Text]:

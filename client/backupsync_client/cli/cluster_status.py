@@ -14,20 +14,10 @@ from backupsync import reasons
 from backupsync.planner.kube.job_status import is_aggregator_silent, live_workers_if_known, workers_column
 from backupsync.report.comparison import disambiguate
 from backupsync.runtime.formatting import format_short_duration
+from backupsync_client import formatting
 from backupsync_client.cluster import Client, ClusterError, Forbidden
 from backupsync_client.cluster.connection import RetryPolicy
 from backupsync_client.display import Display, LiveDisplay, PlainDisplay
-from backupsync_client.formatting import (
-    AGGREGATOR_SILENT_TEXT,
-    age,
-    clock,
-    count,
-    evaluation_text,
-    hang_text,
-    live_workers_text,
-    number,
-    skipping_text,
-)
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Event, Job
 from backupsync_client.status import MAX_ROWS, render_status
@@ -58,7 +48,7 @@ def render_jobs(jobs: list[Job], *, namespaces: bool, now: datetime | None = Non
         table.add_column(title, no_wrap=True, justify="right" if is_number else "left")
     for job in jobs:
         progress = job.progress
-        total = f"/{count(progress.iterations)}" if progress and progress.iterations else ""
+        total = f"/{formatting.count(progress.iterations)}" if progress and progress.iterations else ""
         rate = f"{progress.iterations_per_second:.3g}/s" if progress and _has_current_rate(job) else "–"
         seconds = progress.eta_seconds if progress and _has_current_rate(job) else None
         cells: tuple[RenderableType, ...] = (
@@ -66,10 +56,10 @@ def render_jobs(jobs: list[Job], *, namespaces: bool, now: datetime | None = Non
             job.name,
             Text(job.state, style=PHASE_STYLES.get(job.state, "bold cyan")),
             workers_column(live_workers_if_known(job.workers.live, job.conditions), job.workers.desired),
-            f"{count(progress.iteration)}{total}" if progress else "–",
+            f"{formatting.count(progress.iteration)}{total}" if progress else "–",
             rate,
             "–" if seconds is None else format_short_duration(seconds),
-            age(job.created, now),
+            formatting.age(job.created, now),
         )
         table.add_row(*cells)
     return table
@@ -84,25 +74,25 @@ def job_line(job: Job) -> str:
     progress = job.progress
     if progress is None:
         return f"{job.name}: {job.state}, {job.workers.live} of {job.workers.desired} workers live"
-    total = f"/{count(progress.iterations)}" if progress.iterations else ""
+    total = f"/{formatting.count(progress.iterations)}" if progress.iterations else ""
     is_redistributing = any(condition.reason == reasons.REDISTRIBUTED for condition in job.conditions)
     shared_batches = job.aggregation.workers if is_redistributing else 0
-    workers = live_workers_text(job.workers.live, job.workers.desired, shared_batches)
+    workers = formatting.live_workers_text(job.workers.live, job.workers.desired, shared_batches)
     if is_aggregator_silent(job.conditions):
-        workers = AGGREGATOR_SILENT_TEXT
+        workers = formatting.AGGREGATOR_SILENT_TEXT
     parts = [
         f"{job.name}: {job.state}",
-        f"iteration {count(progress.iteration)}{total}",
+        f"iteration {formatting.count(progress.iteration)}{total}",
         f"epoch {progress.data_epochs:,.2f}" if progress.data_epochs is not None else "",
         f"{progress.iterations_per_second:.3g} it/s" if _has_current_rate(job) else "",
-        f"loss {number(progress.loss)}" if progress.loss is not None else "",
-        evaluation_text(
+        f"loss {formatting.number(progress.loss)}" if progress.loss is not None else "",
+        formatting.evaluation_text(
             disambiguate(progress.evaluation, {}), progress.evaluation_iteration, progress.iteration
         ),
         workers if not job.finished else "",
-        skipping_text(progress, job.aggregation.backup_workers),
-        hang_text(progress) if job.state == "Running" else "",
-        f"eta {clock(progress.eta_seconds)}"
+        formatting.skipping_text(progress, job.aggregation.backup_workers),
+        formatting.hang_text(progress) if job.state == "Running" else "",
+        f"eta {formatting.clock(progress.eta_seconds)}"
         if progress.eta_seconds is not None and job.state == "Running"
         else "",
     ]

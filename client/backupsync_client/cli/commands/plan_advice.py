@@ -4,17 +4,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from backupsync.analysis.backup_advisor import (
-    MIN_SPEEDUP,
-    Advice,
-    LocalStepsAdvice,
-    Split,
-    advise,
-    advise_balancing,
-    advise_local_steps,
-    exchange_seconds,
-    with_exchange,
-)
+from backupsync.analysis import backup_advisor
 from backupsync.analysis.shard_advisor import MIN_PART_BYTES, ExchangeModel, ShardAdvice, link_load
 from backupsync.analysis.waiting.common_delays import is_slow_enough_for_int8
 from backupsync.errors import BackupSyncError
@@ -43,14 +33,14 @@ class Network(NamedTuple):
         return self.measured and run.is_on_one_host
 
 
-def advise_job(run: TraceStats, network: Network, noise_scale: float) -> Advice:
+def advise_job(run: TraceStats, network: Network, noise_scale: float) -> backup_advisor.Advice:
     """Recommend a job's settings. Raises BackupSyncError if `run` lacks a measurement for `network`."""
     spec = run.job.spec
     machines = network.machines
     _require_measurements(run, network)
     sharding = _advise_shards(run, network)
     stats = _planned_stats(run, network, sharding)
-    advice = advise(stats, machines, noise_scale, spec.training, spec.reference_workers)
+    advice = backup_advisor.advise(stats, machines, noise_scale, spec.training, spec.reference_workers)
     advice = advice.with_fewest(spec.aggregation.below_quorum.minimum)
     optimizer = spec.training.optimizer
     # A local step uses one worker's gradient, so the rate does not depend on N.
@@ -59,7 +49,7 @@ def advise_job(run: TraceStats, network: Network, noise_scale: float) -> Advice:
         advice = structs.replace(advice, divisions=tuple(same_rate))
     if run.balancing is not None:
         min_batch_size = run.balancing.option.limits.minimum * spec.batch_sizes.step
-        balancing = advise_balancing(stats, advice, run.balancing, min_batch_size)
+        balancing = backup_advisor.advise_balancing(stats, advice, run.balancing, min_batch_size)
         advice = structs.replace(advice, balancing=balancing)
     # On one host there is no network to relieve.
     steps_advice = None if network.is_one_host(run) else _advise_steps(run, stats, machines)
@@ -67,17 +57,17 @@ def advise_job(run: TraceStats, network: Network, noise_scale: float) -> Advice:
     return structs.replace(advice, exchanging=steps_advice, sharding=sharding, compression=compression)
 
 
-def _advise_steps(run: TraceStats, stats: StepStats, machines: int) -> LocalStepsAdvice | None:
+def _advise_steps(run: TraceStats, stats: StepStats, machines: int) -> backup_advisor.LocalStepsAdvice | None:
     spec = run.job.spec
     if not suggestions.allows_local_steps(spec):
         return None
-    return advise_local_steps(stats, machines, spec.aggregation.steps)
+    return backup_advisor.advise_local_steps(stats, machines, spec.aggregation.steps)
 
 
 def _compression_pays(
     run: TraceStats,
     stats: StepStats,
-    steps: LocalStepsAdvice | None,
+    steps: backup_advisor.LocalStepsAdvice | None,
     shards: ShardAdvice | None,
     machines: int,
 ) -> bool:
@@ -121,7 +111,7 @@ def _advise_shards(run: TraceStats, network: Network) -> ShardAdvice | None:
     working_seconds = run.stats.working_seconds
     # A job with local steps may not need them any more, if it gets enough shards for its shorter iterations.
     shortest_exchange = min(map(model.seconds, model.useful_shards))
-    at_best = with_exchange(run.without_transfers, shortest_exchange, network.machines)
+    at_best = backup_advisor.with_exchange(run.without_transfers, shortest_exchange, network.machines)
     steps_advice = _advise_steps(run, at_best, network.machines)
     return model.advise(
         working_seconds,
@@ -140,7 +130,7 @@ def _exchange_model(run: TraceStats, network: Network) -> ExchangeModel | None:
         return ExchangeModel.of_link(traffic, network.machines, network.gigabits, update, dedicated=dedicated)
     if network.exchange is None:
         machines = len(stats.times)
-        exchange = exchange_seconds(stats, machines)
+        exchange = backup_advisor.exchange_seconds(stats, machines)
     else:
         machines = network.machines
         exchange = network.exchange
@@ -155,13 +145,13 @@ def _planned_stats(run: TraceStats, network: Network, sharding: ShardAdvice | No
     is_as_run = network.measured and keeps_shards and network.machines == len(run.stats.times)
     if exchange is None or run.without_transfers is None or is_as_run:
         return run.stats
-    return with_exchange(run.without_transfers, exchange, network.machines)
+    return backup_advisor.with_exchange(run.without_transfers, exchange, network.machines)
 
 
 class Plan(NamedTuple):
     """The predictions for a job, the run that they are based on, and what follows from both."""
 
-    advice: Advice
+    advice: backup_advisor.Advice
     run: TraceStats
 
     @property
@@ -170,18 +160,18 @@ class Plan(NamedTuple):
         return self.run.job.spec
 
     @property
-    def recommended(self) -> Split:
+    def recommended(self) -> backup_advisor.Split:
         """The fastest split of the machines, or the current one if a change would gain too little."""
         advice = self.advice
         if self.prefers_balancing:  # every machine trains, and backup workers only cover sudden delays
             backups = len(self.run.stats.times) - len(self.run.stats.arrivals)
             return advice.of(advice.machines - backups) or advice.divisions[0]
-        if self.current is not None and advice.best.speed < MIN_SPEEDUP * self.current.speed:
+        if self.current is not None and advice.best.speed < backup_advisor.MIN_SPEEDUP * self.current.speed:
             return self.current
         return advice.best
 
     @property
-    def current(self) -> Split | None:
+    def current(self) -> backup_advisor.Split | None:
         """The prediction for the run's own split; None if the advice is for other machines."""
         stats = self.run.stats
         return self.advice.of(len(stats.arrivals)) if self.advice.machines == len(stats.times) else None

@@ -12,19 +12,8 @@ from backupsync import reasons
 from backupsync.planner.kube.job_status import is_aggregator_silent
 from backupsync.report.comparison import label_metrics
 from backupsync.runtime.formatting import format_count
+from backupsync_client import formatting
 from backupsync_client.display import EVERY_SECONDS, Display, LiveDisplay, PlainDisplay
-from backupsync_client.formatting import (
-    AGGREGATOR_SILENT_TEXT,
-    clock,
-    count,
-    evaluation_text,
-    hang_text,
-    live_workers_text,
-    metrics_text,
-    number,
-    skipping_text,
-    without_repeated_ending,
-)
 from backupsync_client.local.events import Event, Observer, Snapshot
 from backupsync_client.local.program_output import QUIET_SECONDS, OutputPrinter
 from backupsync_client.local.progress.details import phase_of
@@ -82,7 +71,7 @@ class _Reporter(Display, Observer):
     def _without_repeated_cause(self, warning: Event) -> Event:
         earlier = self._last_whole_warnings.get(warning.reason)
         if earlier is not None and warning.at - earlier.at <= _REPEAT_SECONDS:
-            message = without_repeated_ending(warning.message, earlier.message)
+            message = formatting.without_repeated_ending(warning.message, earlier.message)
             if message != warning.message:
                 return msgspec.structs.replace(warning, message=message)
         self._last_whole_warnings[warning.reason] = warning
@@ -184,12 +173,12 @@ def progress_line(snapshot: Snapshot) -> str:
         return f"{head} {snapshot.starting}".rstrip()
     is_starting = snapshot.status.phase == "Pending"  # after a resume, no aggregator has answered yet
     if status.iteration and is_aggregator_silent(snapshot.status.conditions) and not is_starting:
-        return f"{head}  iteration {count(status.iteration)}  {AGGREGATOR_SILENT_TEXT}"
-    if hang_text(status) and snapshot.status.active:
-        return f"{head}  iteration {count(status.iteration)}  {hang_text(status)}"
+        return f"{head}  iteration {formatting.count(status.iteration)}  {formatting.AGGREGATOR_SILENT_TEXT}"
+    if formatting.hang_text(status) and snapshot.status.active:
+        return f"{head}  iteration {formatting.count(status.iteration)}  {formatting.hang_text(status)}"
     if not status.iteration and snapshot.job.spec.is_ddp:
         return f"{head}  waiting for the script's first training step"
-    total = f"/{count(status.iterations_total)}" if status.iterations_total else ""
+    total = f"/{formatting.count(status.iterations_total)}" if status.iterations_total else ""
     live = sum(member.state == "Live" for member in status.members)
     dropped = sum(member.dropped for member in status.members)
     # The aggregator lists no counts for a worker between its crash and its replacement.
@@ -202,20 +191,22 @@ def progress_line(snapshot: Snapshot) -> str:
     is_training = phase_of(snapshot) == "Training"
     logged, evaluated = label_metrics(status.metrics, status.evaluation)
     parts = [
-        f"iteration {count(status.iteration)}{total}",
+        f"iteration {formatting.count(status.iteration)}{total}",
         f"epoch {status.data_epochs:,.2f}" if status.data_epochs is not None else "",
         f"{status.rate:.3g} it/s",
-        f"virtual time {clock(status.virtual.seconds)}" if status.virtual is not None else "",
-        f"loss {number(status.loss)}" if status.loss is not None else "",
-        f"lr {number(status.learning_rate)}" if status.learning_rate is not None else "",
-        metrics_text(logged),
-        evaluation_text(evaluated, status.evaluation_iteration, status.iteration),
+        f"virtual time {formatting.clock(status.virtual.seconds)}" if status.virtual is not None else "",
+        f"loss {formatting.number(status.loss)}" if status.loss is not None else "",
+        f"lr {formatting.number(status.learning_rate)}" if status.learning_rate is not None else "",
+        formatting.metrics_text(logged),
+        formatting.evaluation_text(evaluated, status.evaluation_iteration, status.iteration),
         f"N={status.required} b={status.backups}" if aggregation.chooses else "",
-        live_workers_text(live, total_workers, status.required if is_redistributing else 0),
-        skipping_text(status, status.backups),
+        formatting.live_workers_text(live, total_workers, status.required if is_redistributing else 0),
+        formatting.skipping_text(status, status.backups),
         f"{format_count(dropped, 'gradient')} dropped" if lists_all and status.skipped_ratio is None else "",
-        f"{count(refused)} refused" if refused else "",
-        f"eta {clock(status.eta_seconds)}" if status.eta_seconds is not None and is_training else "",
+        f"{formatting.count(refused)} refused" if refused else "",
+        f"eta {formatting.clock(status.eta_seconds)}"
+        if status.eta_seconds is not None and is_training
+        else "",
     ]
     return "  ".join([head, *(part for part in parts if part)])
 
