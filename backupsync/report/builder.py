@@ -48,7 +48,6 @@ def ideal_step_times(header: Header, sums: Totals) -> list[tuple[int, list[float
 
 
 def _workers_of(initial_size: tuple[int, int], sums: Totals, iteration: int) -> list[Place]:
-    """Return the N + b workers of `iteration`, on the nodes that a local run makes up for them."""
     sizes = [initial_size, *(size[1:] for size in sums.sizes if size[0] <= iteration)]
     places = []
     for rank in range(sum(sizes[-1])):

@@ -19,13 +19,7 @@ number keeps rising when the workers restart. Iterations that ran without an agg
 does not accept such a trace.
 """
 
-from backupsync.trace.files import (
-    READABLE,
-    TraceError,
-    TraceReader,
-    TraceWriter,
-    read_trace,
-)
+from backupsync.trace.files import TraceError, TraceReader, TraceWriter, read_trace
 from backupsync.trace.records import (
     HANDOVER_EVENT,
     INEXACT_HANDOVER_EVENT,
@@ -57,7 +51,6 @@ from backupsync.trace.records import (
 __all__ = [
     "HANDOVER_EVENT",
     "INEXACT_HANDOVER_EVENT",
-    "READABLE",
     "REDISTRIBUTED_NOTE",
     "SUMMED_VERSION",
     "TRACE_VERSION",

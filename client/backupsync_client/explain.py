@@ -15,7 +15,7 @@ from backupsync.runtime.formatting import first_and_last_line, format_count
 from backupsync.spec.job import KIND
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 from backupsync_client import straggler_text
-from backupsync_client.formatting import explain_hang, job_time_lines, rule_text, without_repeated_ending
+from backupsync_client.formatting import hang_text, job_time_lines, without_repeated_ending
 from backupsync_client.job_details import JobDetails
 from backupsync_client.job_types import Condition, Decision, Event, Job
 from backupsync_client.overview import Answer, answer_for, overview
@@ -95,7 +95,10 @@ def explain_status(details: JobDetails) -> Iterator[str]:
     if details.unattended is not None:
         yield "; ".join(details.unattended)
     yield from _about_the_status(details)
-    yield from explain_hang(job.progress, active=job.state == "Running")
+    if job.progress and job.state == "Running" and (hang := hang_text(job.progress)):
+        yield hang
+        if job.progress.hang and job.progress.hang.remedy:
+            yield f"      remedy: {job.progress.hang.remedy}"
     yield from _about_the_job(details, job.progress.time_breakdown if job.progress else None, job.conditions)
 
 
@@ -142,7 +145,8 @@ def explain_stragglers(job: Job) -> Iterator[str]:
     assessed = [member for member in job.ranks if member.verdict]
     applied = job.straggler_rule
     if applied is not None and applied.name != StragglerRule.BREAK_EVEN and not job.finished:
-        yield rule_text(applied)  # BreakEven is the default, and needs no reason
+        # BreakEven is the default, and needs no reason.
+        yield f"stragglers: the rule {applied.name} applies, because {applied.reason}"
     if job.finished or not assessed:
         return
     try:

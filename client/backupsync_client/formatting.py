@@ -87,19 +87,6 @@ def hang_text(progress: TrainingMetrics) -> str:
     return printable(progress.standstill_note or progress.catching_up or "")
 
 
-def explain_hang(progress: TrainingMetrics | None, *, active: bool) -> Iterator[str]:
-    """Yield the lines of `explain` on why an `active` job is not advancing, and the remedy."""
-    if progress and active and (text := hang_text(progress)):
-        yield text
-        if progress.hang and progress.hang.remedy:
-            yield f"      remedy: {progress.hang.remedy}"
-
-
-def rule_text(rule: AppliedRule) -> str:
-    """Return the line of `explain` that says which rule decides when a slow worker is replaced, and why."""
-    return f"stragglers: the rule {rule.name} applies, because {rule.reason}"
-
-
 def lost_ratios(time: JobTime | None) -> tuple[float, float]:
     """Return the fractions of a job's time spent on restarts, and on repeated iterations."""
     return (0.0, 0.0) if time is None else (time.restart_ratio, time.repeated_ratio)

@@ -104,7 +104,6 @@ def _describe_limits(
 
 
 def _describe_peers(settings: StragglerSpec, total: int) -> Iterator[str]:
-    """Yield a warning if `total` workers, including backups, are only just enough to detect stragglers."""
     if total == settings.minimum_peers + 1:
         yield (
             f"stragglers: with only {total} workers and minimumPeers {settings.minimum_peers}, detection "

@@ -93,7 +93,7 @@ def views_of(world):
     """Return `list`, the two lines of progress, and the two views of `status`, for both backends."""
     document = world.job.model_dump(mode="json", by_alias=True, exclude_none=True)
     job = parse_job(document | {"status": status_of(world)})
-    snapshot = Snapshot(job=world.job, status=world.status, replicas=(), aggregator=world.status.progress)
+    snapshot = Snapshot(job=world.job, status=world.status, aggregator=world.status.progress)
     return (
         drawn(render_jobs([job], namespaces=False)),
         (job_line(job), progress_line(snapshot)),

@@ -303,7 +303,6 @@ def submission_of(
 def _with_options(
     source: JobSource, text: str, pods: PodOptions, pip: Requirements, selection: Selection | None
 ) -> Overrides:
-    """Return the overrides of `source`, plus those that the options imply for its manifest `text`."""
     job = parse_manifest_file(text, str(source.manifest), source.changes).job
     raise_problems(source.manifest, list(template_problems(job)))
     program = job.spec.program

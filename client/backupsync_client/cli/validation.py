@@ -120,7 +120,6 @@ def _parsed(file: Path) -> ast.Module:
 
 
 def _bound(tree: ast.Module) -> Iterator[str]:
-    """Yield every name that a module binds in any scope, and the `_DYNAMIC_BINDERS` that it uses."""
     for node in ast.walk(tree):
         match node:
             case ast.ClassDef(name=name) | ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):

@@ -86,7 +86,6 @@ def to_error(status: int, body: bytes, what: str) -> ClusterError:
 
 
 def _parse_status(status: int, body: bytes) -> dict[str, Any]:
-    """Parse the Kubernetes `Status` in a response. Any other body becomes the message."""
     with suppress(ValueError):
         if isinstance(document := json.loads(body), dict):
             return document

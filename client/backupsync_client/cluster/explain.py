@@ -36,6 +36,7 @@ _STALE_STATUS_SECONDS: Final = 300.0
 every ten seconds, or less often if there are many jobs.
 """
 _HINT: Final = f"kubectl get pods -A -l {names.OPERATOR_SELECTOR}"
+_STALE: Final = "so this status is stale; training may continue, but failed pods are not replaced"
 
 
 class Lease(NamedTuple):
@@ -89,10 +90,10 @@ def _operator_problem(job: Job, leases: Sequence[Lease] | None, now: datetime) -
         newest = max(leases, key=lambda lease: lease.renewed.timestamp() if lease.renewed else 0.0)
         if not _was_updated_after(job, newest):
             since = f" since {newest.renewed:%Y-%m-%d %H:%M:%S} UTC" if newest.renewed else ""
-            return _stale_warning(f"no operator has been active{since} (Lease {newest.name})")
+            return f"no operator has been active{since} (Lease {newest.name}), {_STALE}"
     updated_at = _last_update_while_training(job)
     if updated_at is not None and (now - updated_at).total_seconds() > _STALE_STATUS_SECONDS:
-        return _stale_warning(f"no operator has updated the job since {updated_at:%Y-%m-%d %H:%M:%S} UTC")
+        return f"no operator has updated the job since {updated_at:%Y-%m-%d %H:%M:%S} UTC, {_STALE}"
     return ""
 
 
@@ -119,10 +120,6 @@ def _age_warning(job: Job, leases: Sequence[Lease] | None, now: datetime) -> str
     if age <= _OLD_STATUS_SECONDS:
         return ""
     return f"this status is {age:.0f} s old, so the job's operator may not be running ({_HINT})"
-
-
-def _stale_warning(what: str) -> str:
-    return f"{what}, so this status is stale; training may continue, but failed pods are not replaced"
 
 
 def _parse_lease(document: dict[str, Any]) -> Lease:

@@ -94,8 +94,6 @@ for name in sorted(name for name in names if any(selects(pattern, name) for patt
 
 
 class _Origin(msgspec.Struct):
-    """The name of the directory on the volume that a sent file is from."""
-
     directory: str = ""
 
 

@@ -271,7 +271,6 @@ def _create(connection: Connection, document: Object, path: str, what: str) -> O
 
 
 def _apply(connection: Connection, document: dict[str, Any], namespace: str) -> Object:
-    """Create or update an object of any kind, by server-side apply."""
     version = str(document.get("apiVersion"))
     kind = str(document.get("kind"))
     name = str((document.get("metadata") or {}).get("name"))

@@ -39,7 +39,6 @@ from backupsync.runtime.termination_message import (
     out_of_memory_line,
     parse_rank_failure,
 )
-from backupsync.spec import BackupSyncJob
 from backupsync_client.local.aggregator_client import SampleReader, StatusPoller
 from backupsync_client.local.events import Event, Observer, Snapshot, append_event, event
 from backupsync_client.local.launch_config import LaunchBuilder
@@ -83,9 +82,9 @@ class Engine:
         self._settings = settings
         self._observer = observer
         self._log_format = log_format
-        self._job = directory.read_job()
+        self.job = directory.read_job()
         is_for_people = shows_output and log_format == "text"
-        self._shows_program = is_for_people and not self._job.spec.is_ddp
+        self._shows_program = is_for_people and not self.job.spec.is_ddp
         self._output = OutputReader(directory.output_file)
         self._output.remove_file()  # a killed engine leaves it behind
         self._signature = directory.job_signature()
@@ -108,11 +107,6 @@ class Engine:
         self._signals.request()
 
     @property
-    def job(self) -> BackupSyncJob:
-        """The current manifest of the local job that this engine runs."""
-        return self._job
-
-    @property
     def interrupted(self) -> bool:
         """Whether the local job has been asked to stop, as with Ctrl-C."""
         return self._signals.requested
@@ -123,9 +117,9 @@ class Engine:
             self._signals,
             runtime_directory(self._directory.runtime_file) as runtime,
             reserved_port(
-                self._settings.endpoint_port, any_other=not self._job.spec.aggregation.wire.port
+                self._settings.endpoint_port, any_other=not self.job.spec.aggregation.wire.port
             ) as port,
-            reserved_free_port() if self._job.spec.is_ddp else nullcontext(0) as self._rendezvous_port,
+            reserved_free_port() if self.job.spec.is_ddp else nullcontext(0) as self._rendezvous_port,
         ):
             settings = structs.replace(self._settings, endpoint_port=port)
             self._launches = LaunchBuilder(self._directory, settings, runtime, self._log_format)
@@ -158,7 +152,7 @@ class Engine:
 
     def _report_killed_save(self) -> None:
         """After a second Ctrl-C, kill a DDP job's workers and report if that may have cut a save short."""
-        if not self._job.spec.program.saves_on_sigterm:
+        if not self.job.spec.program.saves_on_sigterm:
             return
         self._processes.kill_all()
         for action in self._reconcile().actions:
@@ -172,19 +166,19 @@ class Engine:
             self._show()  # a worker's last output belongs above its traceback
         for replica in exited:
             self._error_output.add(replica)
-            self._emit(_exit_event(replica, self._status, is_ddp=self._job.spec.is_ddp))
+            self._emit(_exit_event(replica, self._status, is_ddp=self.job.spec.is_ddp))
         unanswered_seconds = self._poller.unanswered_seconds if self._poller is not None else 0.0
         stop_requested = self._signals.requested
-        must_stop = stop_requested or self._job.spec.run_policy.suspend
+        must_stop = stop_requested or self.job.spec.run_policy.suspend
         observed = Observed(
             replicas=tuple(map(self._with_final_status, self._processes.replicas())),
             removed=tuple(self._processes.removed),
             aggregator=self._status_before_stop() if must_stop else self._aggregator_status(),
-            aggregator_overdue=unanswered_seconds >= overdue_seconds(self._job.spec.aggregation.wire),
+            aggregator_overdue=unanswered_seconds >= overdue_seconds(self.job.spec.aggregation.wire),
             stop_requested=stop_requested,
             samples=self._samples.latest if self._samples is not None else None,
         )
-        job = with_process_count(self._job, self._settings.virtual_processes)
+        job = with_process_count(self.job, self._settings.virtual_processes)
         result = plan(job, observed, self._status, time.time())
         if not self._try_save(result):
             return structs.replace(result, actions=(), requeue_after=RECONCILE_SECONDS)
@@ -248,14 +242,14 @@ class Engine:
         self._signature = signature
         try:
             is_suspended = self._status.phase == "Suspended"
-            job = validate_update(self._job, self._directory.read_job(), is_suspended=is_suspended)
+            job = validate_update(self.job, self._directory.read_job(), is_suspended=is_suspended)
             require_capacity(job.spec, self._settings.virtual_processes)
         except BackupSyncError as error:
             message = f"the change to the job's spec was rejected and the job continues as before: {error}"
             self._emit(event("Warning", reasons.SPEC_REFUSED, message))
             return
-        before = self._job
-        self._job = job
+        before = self.job
+        self.job = job
         if difference := changes(before, job):
             self._emit(event("Normal", reasons.SPEC_CHANGED, difference))
 
@@ -334,7 +328,7 @@ class Engine:
         http_file = self._directory.http_file(epoch)
         self._poller = StatusPoller(http_file, epoch, self._token, self._wake.wake)
         if not self._settings.virtual_processes:  # in virtual time, a slow worker is not a slow process
-            self._samples = SampleReader(http_file, epoch, self._job.spec.stragglers, self._wake.wake)
+            self._samples = SampleReader(http_file, epoch, self.job.spec.stragglers, self._wake.wake)
 
     def _close_clients(self) -> None:
         for client in (self._poller, self._samples):
@@ -342,17 +336,17 @@ class Engine:
                 client.close()
 
     def _prepare(self, replica: ReplicaId, starts: int) -> ProcessConfig:
-        if replica.role == "worker" and self._job.spec.is_ddp:
-            return self._launches.ddp_worker(self._job, replica, starts, self._status, self._rendezvous_port)
+        if replica.role == "worker" and self.job.spec.is_ddp:
+            return self._launches.ddp_worker(self.job, replica, starts, self._status, self._rendezvous_port)
         if replica.role == "worker":
-            worker = self._launches.worker(self._job, replica, starts)
+            worker = self._launches.worker(self.job, replica, starts)
             return self._launches.with_shown_output(worker) if self._shows_program else worker
         if replica.role == "shard":
-            return self._launches.shard(self._job, replica)
+            return self._launches.shard(self.job, replica)
         desired = self._status.desired
         assert desired is not None, "the plan that starts an aggregator also sets its desired state"
         return self._launches.aggregator(
-            self._job, replica, desired, begun=self._status.begun, resumes=self._status.resumes
+            self.job, replica, desired, begun=self._status.begun, resumes=self._status.resumes
         )
 
     def _wait(self, requeue_after: float | None) -> None:
@@ -371,13 +365,10 @@ class Engine:
             self._joining_since = now
         self._observer.show(
             Snapshot(
-                job=self._job,
+                job=self.job,
                 status=self._status,
-                replicas=self._processes.replicas(),
                 aggregator=aggregator.for_display() if aggregator else None,
                 stopping=self._signals.requested,
-                explanation=self._explanation,
-                at=time.time(),
                 starting=waiting_for,
                 output=self._output.read(),
             )

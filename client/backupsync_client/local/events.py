@@ -10,7 +10,6 @@ from msgspec import Struct
 
 from backupsync import reasons
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types.observed import Replica
 from backupsync.planner.lifecycle.types.status import JobStatus
 from backupsync.protocol.control_api import AggregatorStatus
 from backupsync.runtime.bounded_reading import line_blocks
@@ -67,13 +66,9 @@ class Snapshot(Struct, frozen=True, kw_only=True):
 
     job: BackupSyncJob
     status: JobStatus
-    replicas: tuple[Replica, ...]
     aggregator: AggregatorStatus | None
     """The aggregator's latest known status; None until it has reported one."""
     stopping: bool = False
-    explanation: tuple[str, ...] = ()
-    at: float = 0.0
-    """The Unix time of the snapshot."""
     starting: str = ""
     """What the job is waiting for before it can train, such as workers that are loading; else empty."""
     output: tuple[OutputRecord, ...] = ()

@@ -233,10 +233,14 @@ def _check_resume(job: BackupSyncJob, directory: JobDirectory, options: RunOptio
             "or run it under another --name"
         )
     if _checkpoint_location(job, directory) != settings.checkpoint_directory:
+        path = job.spec.checkpoint.path
+        is_relative = (
+            path is not None and not is_store_url(path) and not Path(path).expanduser().is_absolute()
+        )
+        hint = " or run from the same working directory as before" if is_relative else ""
         raise BackupSyncError(
-            f"spec.checkpoint.path = {job.spec.checkpoint.path!r}: job {name} was stopped with its "
-            f"checkpoints in {settings.checkpoint_directory}; to resume, set that path"
-            f"{_relative_path_hint(job)}, or start over with --replace"
+            f"spec.checkpoint.path = {path!r}: job {name} was stopped with its checkpoints in "
+            f"{settings.checkpoint_directory}; to resume, set that path{hint}, or start over with --replace"
         )
     original = directory.original()
     if original is not None and settings.checkpoint_directory != str(directory.checkpoints):
@@ -333,13 +337,6 @@ def _resume(job: BackupSyncJob, manifest: Path, directory: JobDirectory, options
         status = allow_other_program(status)
         directory.write_status(status)
     return PreparedJob(directory=directory, settings=settings, resumed_from=status, changes=changed_fields)
-
-
-def _relative_path_hint(job: BackupSyncJob) -> str:
-    path = job.spec.checkpoint.path
-    if path is None or is_store_url(path) or Path(path).expanduser().is_absolute():
-        return ""
-    return " or run from the same working directory as before"
 
 
 def _with_checkpoint_path(job: BackupSyncJob, path: Path) -> BackupSyncJob:

@@ -37,7 +37,8 @@ _BALANCE_THRESHOLD: Final = 0.75
 """The fraction of the first GPU's memory and multiprocessors that another needs, as in `DataParallel`."""
 _GPU_DETECTION_SECONDS: Final = 60.0
 _MAX_AGGREGATOR_THREADS: Final = 4
-_UNLIMITED_BYTES: Final = 1 << 60
+_REPLAY_TRACE_BYTES: Final = 1 << 60
+"""A replay needs its whole trace to verify the result, so this is no limit."""
 
 
 class Gpus(NamedTuple):
@@ -223,7 +224,9 @@ class LaunchBuilder:
             checkpoint_directory=self._settings.checkpoint_directory,
             http_file=str(http_file),
             trace_file=str(self._directory.trace_file),
-            trace_limit=self._trace_limit(job.spec),
+            trace_limit=job.spec.trace.limit_bytes
+            if self._settings.replay_trace is None
+            else _REPLAY_TRACE_BYTES,
             replay_file=self._settings.replay_trace,
             injection=self._settings.injection,
             virtual=self._settings.virtual_processes > 0,
@@ -262,10 +265,6 @@ class LaunchBuilder:
 
     def _optimizer_directory(self, job: BackupSyncJob) -> str | msgspec.UnsetType:
         return self._settings.program_directory if job.spec.has_program_optimizer else msgspec.UNSET
-
-    def _trace_limit(self, spec: JobSpec) -> int:
-        """Return the trace's limit in bytes. A replay has none, as it needs its whole trace to verify."""
-        return _UNLIMITED_BYTES if self._settings.replay_trace is not None else spec.trace.limit_bytes
 
     def _common(self, job: BackupSyncJob) -> dict[str, Any]:
         return {

@@ -97,7 +97,6 @@ class ProcessConfig(NamedTuple):
 
 
 ConfigBuilder = Callable[[ReplicaId, int], ProcessConfig]
-"""Builds a process's configuration from its replica and its restart count."""
 
 
 class _Entry:

@@ -26,7 +26,6 @@ class OutputCopier:
 
     def __init__(self, log: Path, *, shown: bool) -> None:
         self.log = log
-        """The log file to which output is appended. It can be changed while the process runs."""
         self._is_shown = shown
         # One channel keeps the order of the lines if both streams have the same destination.
         self._destinations = (2,) if not shown or os.path.sameopenfile(1, 2) else (1, 2)

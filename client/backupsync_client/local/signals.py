@@ -19,20 +19,15 @@ class StopSignals:
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
+        self.requested = False
         self.by_ctrl_c = False
         self._wake = wake
-        self._received = 0
         self._final = False
         self._previous: dict[signal.Signals, object] = {}
 
-    @property
-    def requested(self) -> bool:
-        """Whether the local job has been asked to stop, as by Ctrl-C or SIGTERM."""
-        return self._received > 0
-
     def request(self) -> None:
         """Request a stop, like the first Ctrl-C."""
-        self._received += 1
+        self.requested = True
         self._wake()
 
     def disarm(self) -> None:
@@ -53,6 +48,7 @@ class StopSignals:
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         self.by_ctrl_c |= number == signal.SIGINT
+        is_repeated = self.requested
         self.request()
-        if number == signal.SIGINT and self._received > 1 and not self._final:
+        if number == signal.SIGINT and is_repeated and not self._final:
             raise SecondInterrupt

@@ -156,7 +156,6 @@ class JobDirectory:
         self.ports = self.path / "ports"
         self.checkpoints = self.path / "checkpoints"
         self.program_copies = self.path / "program"
-        """The directory in which a DDP job keeps its version of the code."""
         self.lock = JobLock(self.path / "lock")
 
     @property

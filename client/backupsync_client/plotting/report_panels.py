@@ -45,13 +45,12 @@ def time_unit(longest: float) -> TimeUnit:
     return TimeUnit("milliseconds", 1000) if longest < 1 else TimeUnit("seconds", 1)
 
 
-def axis_limit(quantiles: Sequence[float]) -> float:
+def _axis_limit(quantiles: Sequence[float]) -> float:
     """Return the highest of the percentiles 0 to 100 of the iteration time that is no outlier."""
     return max(seconds for seconds in quantiles if seconds <= _OUTLIER_FACTOR * quantiles[90])
 
 
-def outlier_label(quantiles: Sequence[float], end: float) -> str:
-    """Return a legend label for the percentiles beyond the axis's `end`; or ""."""
+def _outlier_label(quantiles: Sequence[float], end: float) -> str:
     slowest = sum(quantile > end for quantile in quantiles)
     return f"off the axis: slowest {slowest}%, up to {seconds(quantiles[-1])}" if slowest else ""
 
@@ -87,7 +86,7 @@ class PlottedRun(NamedTuple):
         return f"{report.name}  ({mode}, {size}{', virtual time' if report.virtual else ''}){failed}"
 
 
-def use_log_scale_if_needed(axes: Axes) -> bool:
+def _use_log_scale_if_needed(axes: Axes) -> bool:
     """Switch to a log scale if a diverging curve would flatten the others, and return whether it did."""
     all_curves = (np.asarray(line.get_ydata()) for line in axes.lines)
     curves = [values for values in all_curves if len(values)]
@@ -109,7 +108,7 @@ def iteration_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     """Plot the distribution of iteration times, and dashed what injected delays alone would give."""
     shares = [i / 100 for i in range(101)]
     started = [run for run in runs if run.report.iteration_quantiles]
-    end = 1.05 * max((axis_limit(run.report.iteration_quantiles) for run in started), default=0.0)
+    end = 1.05 * max((_axis_limit(run.report.iteration_quantiles) for run in started), default=0.0)
     unit = time_unit(end)
     for run in started:
         report = run.report
@@ -128,7 +127,7 @@ def iteration_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
         styles.append(Line2D([], [], color="0.3", linewidth=1.3, linestyle="--", label=label))
     for run in started:
         quantiles = run.report.iteration_quantiles
-        if outliers := outlier_label(quantiles, end):
+        if outliers := _outlier_label(quantiles, end):
             mark: dict[str, Any] = {"color": run.colour, "marker": ">", "linestyle": ""}
             axes.plot(unit.of([end]), [bisect(quantiles, end) / 100], **mark, clip_on=False, zorder=3)
             styles.append(Line2D([], [], **mark, label=outliers))
@@ -192,7 +191,7 @@ def losses(axes: Axes, runs: Sequence[PlottedRun]) -> None:
         axes.plot(times, _running_mean(values), color=run.colour, linewidth=1.8)
     axes.set(title=f"Training loss vs. {_time(runs)}", xlabel="seconds", ylabel="training loss")
     axes.set_xlim(left=0)
-    is_logarithmic = use_log_scale_if_needed(axes)
+    is_logarithmic = _use_log_scale_if_needed(axes)
     all_points = [point for run in runs for point in run.report.curve]
     if not is_logarithmic and all(point.loss is None or point.loss >= 0 for point in all_points):
         axes.set_ylim(bottom=0)
@@ -221,7 +220,7 @@ def evaluations(axes: Axes, runs: Sequence[PlottedRun]) -> None:
         title = "Evaluation" if kind == "evaluated" else "Logged metric"
         axes.set(title=f"{title} vs. {_time(runs)}", xlabel="seconds")
         axes.set_ylabel(f"{kind} {metric}", parse_math=False)
-        use_log_scale_if_needed(axes)
+        _use_log_scale_if_needed(axes)
         axes.set_xlim(left=0)
         return
     axes.set_title(f"Evaluation vs. {_time(runs)}")
@@ -272,8 +271,7 @@ def _outcome_counts(worker: WorkerReport) -> tuple[int, int, int]:
     return worker.accepted, worker.dropped, worker.refused
 
 
-def compute_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Plot each rank's median time for a forward and backward pass."""
+def _compute_times(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     unit = time_unit(max((w.compute_seconds_p50 or 0 for run in runs for w in run.report.workers), default=0))
     _bars_by_rank(axes, runs, lambda worker: (worker.compute_seconds_p50 or 0.0) * unit.per_second)
     axes.set(title="Median compute time (estimated if skipped)", ylabel=unit.name)
@@ -296,8 +294,7 @@ def _bars_by_rank(axes: Axes, runs: Sequence[PlottedRun], height: Callable[[Work
     axes.set_xlabel("rank")
 
 
-def summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:
-    """Draw the main statistics of the runs as a table."""
+def _summary_table(axes: Axes, runs: Sequence[PlottedRun]) -> None:
     axes.set_axis_off()
     axes.set_title("Summary")
     cells = [_summary_cells(run.report) for run in runs]
@@ -345,14 +342,14 @@ def _summary_cells(report: Report) -> dict[str, str]:
 
 
 Panel = Callable[[Axes, Sequence[PlottedRun]], None]
-PANELS: Final[tuple[Panel, ...]] = (iteration_times, arrivals, outcomes, losses, evaluations, summary_table)
+PANELS: Final[tuple[Panel, ...]] = (iteration_times, arrivals, outcomes, losses, evaluations, _summary_table)
 DDP_PANELS: Final[tuple[Panel, ...]] = (
     iteration_times,
     arrivals,
     outcomes,
     losses,
-    compute_times,
-    summary_table,
+    _compute_times,
+    _summary_table,
 )
 """The panels for DDP jobs, whose scripts do not report their evaluations."""
 
@@ -365,7 +362,6 @@ def _running_mean(values: Sequence[float]) -> list[float]:
 
 
 def _series(points: Sequence[EvaluationPoint | LoggedPoint]) -> dict[str, list[tuple[float, float]]]:
-    """Return each metric's (seconds into the run, value) pairs, by the metric's name."""
     series: dict[str, list[tuple[float, float]]] = {}
     for point in points:
         for name, value in point.metrics.items():
@@ -394,8 +390,7 @@ def metric_names(reports: Sequence[Report]) -> list[str]:
     return list(dict.fromkeys(name for report in reports for name in report.series()))
 
 
-def metric_title(name: str) -> str:
-    """Return a title such as "Learning rate". A name that the program chose keeps its spelling."""
+def _metric_title(name: str) -> str:
     kind, _, metric = name.partition("/")
     if kind != "train":
         return f"{kind.capitalize()}: {metric}"
@@ -411,9 +406,9 @@ def metric_panel(axes: Axes, runs: Sequence[PlottedRun], name: str) -> None:
         axes.plot(*zip(*points, strict=True), color=run.colour, linewidth=1.3, marker=marker, markersize=3)
         if best is not None and name == f"evaluation/{best.metric}":
             axes.plot(best.iteration, best.value, "*", color=run.colour, ms=15, mec="white", zorder=3)
-    use_log_scale_if_needed(axes)
+    _use_log_scale_if_needed(axes)
     starred = any(line.get_marker() == "*" for line in axes.lines)
-    axes.set_title(metric_title(name)[:50] + ("  (★ best model)" if starred else ""), parse_math=False)
+    axes.set_title(_metric_title(name)[:50] + ("  (★ best model)" if starred else ""), parse_math=False)
     axes.set_xlabel("iteration")
     axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
     axes.set_xlim(left=0)

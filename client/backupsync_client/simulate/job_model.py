@@ -116,8 +116,8 @@ class WindowAccumulator:
         times = self._times[due, :longest]
         busy = self._busy[due, :longest]
         both = np.concatenate([busy[:, :, :workers], busy[:, :, workers:]], axis=1)
-        samples, medians = count_and_median(both)
-        _, p50 = count_and_median(times[:, :, None])
+        samples, medians = _count_and_median(both)
+        _, p50 = _count_and_median(times[:, :, None])
         closed = []
         for index, row in enumerate(due.tolist()):
             length = int(self._length[row])
@@ -148,7 +148,7 @@ class WindowAccumulator:
         self._busy[rows] = np.nan
 
 
-def count_and_median(values: Floats) -> tuple[Counts, Floats]:
+def _count_and_median(values: Floats) -> tuple[Counts, Floats]:
     """Return the count and median of the non-NaN values along axis 1."""
     ordered = np.sort(values, axis=1)
     count: Counts = (~np.isnan(ordered)).sum(axis=1)
@@ -173,7 +173,6 @@ class JobShape(NamedTuple):
     """The size and timing that all simulated jobs share."""
 
     required: int = 8
-    """The number of gradients that each update averages, N."""
     backups: int = 2
     iterations: int = 7200
     window_iterations: int = 60

@@ -30,7 +30,6 @@ class Score(Struct, frozen=True, kw_only=True, rename="camel"):
     rule: str
     jobs: int
     iterations: int
-    """The number of simulated iterations, summed over all jobs."""
     workers: int
     seconds: float
     """The training time under this straggler rule, summed over all simulated jobs."""

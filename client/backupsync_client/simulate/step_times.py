@@ -24,7 +24,6 @@ Floats = NDArray[np.float64]
 Flags = NDArray[np.bool_]
 
 BLOCK: Final = 512
-"""The number of iterations for which simulated step times are generated at once."""
 COMPLETED_FRACTION: Final = 1 / FULL_BATCH_SHARE
 """The fraction of late mini-batches that run to completion, so that the step time can be measured."""
 
@@ -296,7 +295,6 @@ class EpisodeFactors:
     """Tracks the factor by which temporary slowdowns currently slow each rank of each simulated job."""
 
     def __init__(self, episodes: Sequence[Sequence[Episode]], workers: int) -> None:
-        """Start at time 0. `episodes` has the temporary slowdowns of each simulated job (row)."""
         self._remaining = [list(own) for own in episodes]
         self._factors: Floats = np.ones((len(episodes), workers))
         self._next_change: Floats = np.zeros(len(episodes))

@@ -82,15 +82,12 @@ def _replacing(flagged: Flags, state: JobState) -> Decision:
     return Decision(flagged, surge=tuple(np.flatnonzero(flagged & ~state.surging).tolist()))
 
 
-class NoAction:
-    """The baseline straggler rule that never replaces a worker, which shows what stragglers cost."""
-
+class _NoAction:
     def judge(self, window: Window, _state: JobState) -> Decision:
-        """Flag no worker."""
         return Decision(np.zeros(len(window.samples), dtype=bool))
 
 
-class Oracle:
+class _Oracle:
     """The baseline straggler rule that knows the true slowdowns, which shows how much time can be saved."""
 
     def judge(self, _window: Window, state: JobState) -> Decision:
@@ -114,7 +111,7 @@ class Threshold:
         return _replacing(flagged, state)
 
 
-class DlRover:
+class _DlRover:
     """DLRover's straggler rule, which needs four workers or more."""
 
     def __init__(self) -> None:
@@ -144,16 +141,13 @@ class DlRover:
         return _replacing(flagged, state)
 
 
-class ConsecutiveWindows:
-    """Wraps a straggler rule to act only once it has flagged a worker in several measurements in a row."""
-
+class _ConsecutiveWindows:
     def __init__(self, judge: Detector, windows: int) -> None:
         self._judge = judge
         self._windows = windows
         self._streaks: dict[int, tuple[ProcessId, int]] = {}
 
     def judge(self, window: Window, state: JobState) -> Decision:
-        """Replace the workers that the wrapped rule has flagged in enough measurement windows in a row."""
         matched = self._judge.judge(window, state).flagged
         before = self._streaks
         self._streaks = {}
@@ -171,7 +165,7 @@ def with_patience(rule: Rule, windows: int) -> Rule:
     if windows == 1:
         return rule
     what = f"{rule.description}, if that holds for {windows} measurement windows in a row"
-    return Rule(rule.name, what, lambda: ConsecutiveWindows(rule.new_detector(), windows))
+    return Rule(rule.name, what, lambda: _ConsecutiveWindows(rule.new_detector(), windows))
 
 
 def drop_ratio(window: Window, _measured: Flags) -> Flags:
@@ -221,7 +215,7 @@ THIRD_PARTY_RULES: Final = (
     Rule(
         "dlrover",
         "replaces a worker that takes over twice the median step time in two measurements in a row (DLRover)",
-        DlRover,
+        _DlRover,
     ),
     Rule(
         "envoy",
@@ -236,9 +230,9 @@ THIRD_PARTY_RULES: Final = (
         lambda: Threshold(hadoop),
     ),
 )
-NEVER: Final = Rule("none", "baseline that never replaces a worker", NoAction)
+NEVER: Final = Rule("none", "baseline that never replaces a worker", _NoAction)
 ORACLE: Final = Rule(
-    "oracle", "perfect detector that is told which workers are permanently slow, and replaces them", Oracle
+    "oracle", "perfect detector that is told which workers are permanently slow, and replaces them", _Oracle
 )
 
 

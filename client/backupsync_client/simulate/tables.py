@@ -198,7 +198,6 @@ def _found(line: RuleResult) -> str:
 
 
 def _matrix(result: Comparison, cell: Callable[[RuleResult], str]) -> Iterator[str]:
-    """Yield a table of `cell` by scenario and rule, without the rows that have no value."""
     cells = {(line.scenario, line.rule): cell(line) for line in result.lines}
     rows = [(name, *(cells[name, rule] for rule in result.rules)) for name in result.scenarios]
     yield from _table(("scenario", *result.rules), [row for row in rows if set(row[1:]) != {NONE}])

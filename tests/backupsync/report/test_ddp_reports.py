@@ -177,9 +177,7 @@ def test_the_progress_shows_skips_in_place_of_dropped_gradients(backups, expecte
         job="script", uid="uid", epoch=1, phase="Training", required=3 - backups, backups=backups,
         members=members, skipped_ratio=0.25, saved_seconds=15.0, iteration=60,
     )  # fmt: skip
-    snapshot = Snapshot(
-        job=ddp_job(backups), status=JobStatus(phase="Running"), replicas=(), aggregator=status
-    )
+    snapshot = Snapshot(job=ddp_job(backups), status=JobStatus(phase="Running"), aggregator=status)
     for text in (progress_line(snapshot), shown(render(snapshot))):
         assert expected in text
         assert "dropped" not in text
@@ -232,7 +230,7 @@ def test_a_job_that_cannot_skip_shows_its_waiting_everywhere_and_no_skipping(tmp
             part in text for part in ("25% waiting for rank 2 on node a: data", "num_workers", "10% comm")
         )
         assert not any(word in text for word in ("skipped", "saved"))
-    line = progress_line(Snapshot(job=job, status=status, replicas=(), aggregator=progress))
+    line = progress_line(Snapshot(job=job, status=status, aggregator=progress))
     assert all("still: rank 1 is missing" in text for text in (*live, line))
 
 

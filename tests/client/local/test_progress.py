@@ -95,7 +95,7 @@ def snapshot(
     )
     size = "workers: 2, backupWorkers: 1" if mode != "Async" else "workers: 3, mode: Async"
     job = parse_manifest(MANIFEST.replace("workers: 2, backupWorkers: 1", size))
-    defaults = {"job": job, "status": JobStatus(phase="Running"), "replicas": (), "aggregator": status}
+    defaults = {"job": job, "status": JobStatus(phase="Running"), "aggregator": status}
     return Snapshot(**{**defaults, **changes})
 
 

@@ -34,7 +34,6 @@ def test_progress_is_printed_only_while_the_script_is_silent_and_on_its_own_line
     snapshot = Snapshot(
         job=BackupSyncJob.model_validate(job_document({}, spec)),
         status=JobStatus(phase="Running", progress=aggregator, members=(MemberIntent(rank=0, attempt=1),)),
-        replicas=(),
         aggregator=aggregator,
     )
     directory = JobDirectory(tmp_path, "digits")

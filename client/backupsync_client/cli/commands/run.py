@@ -367,7 +367,6 @@ def _run(prepared: PreparedJob, outputs: Outputs, options: RunOptions, quiet: bo
 
 
 def _import_spinner(quiet: bool) -> AbstractContextManager[object]:
-    """Return a context that shows an "importing torch" spinner on a terminal, unless `quiet` is set."""
     console = LiteralConsole(stderr=True)
     return console.status("importing torch …") if console.is_terminal and not quiet else nullcontext()
 

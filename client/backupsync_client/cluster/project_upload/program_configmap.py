@@ -75,14 +75,9 @@ def keys_of(files: dict[str, bytes]) -> dict[str, str]:
     return keys
 
 
-def mounts_at(template: dict[str, Any] | None) -> bool:
-    """Whether a worker template mounts something at /program, or below."""
-    return program_mount_in(template) is not None
-
-
 def mounts_program(template: dict[str, Any] | None) -> bool:
     """Whether a worker template provides the program itself, by a mount at /program or a custom image."""
-    return "image" in _worker(template) or mounts_at(template)
+    return "image" in _worker(template) or program_mount_in(template) is not None
 
 
 def with_program(

@@ -16,6 +16,7 @@ from backupsync.runtime.file_status import exists, is_dir, is_file
 from backupsync.runtime.formatting import format_size
 from backupsync.runtime.import_path import program_directory_of
 from backupsync.spec import BackupSyncJob, ProgramSpec
+from backupsync.spec.pods import program_mount_in
 from backupsync_client.cluster.project_upload import program_configmap
 from backupsync_client.cluster.project_upload.project_archive import fits_manifest
 from backupsync_client.cluster.project_upload.project_imports import is_local, named_paths, program_code
@@ -87,11 +88,12 @@ def root_of_script(script: Path, argv: Sequence[str], *, includes: bool) -> Path
 def brings_its_program(job: BackupSyncJob) -> bool:
     """Whether the workers get the program from their image, a volume, or the manifest's ConfigMap."""
     worker = job.spec.worker
-    # An image that does not even contain BackupSync is unlikely to contain the program.
-    check = program_configmap.mounts_at if worker.install_backup_sync else program_configmap.mounts_program
     program = job.spec.program
-    in_config_map = program.config_map or (program.archive and program.archive.config_map)
-    return check(worker.template) or bool(in_config_map)
+    if program.config_map or (program.archive and program.archive.config_map):
+        return True
+    if worker.install_backup_sync:  # an image that lacks even BackupSync is unlikely to contain the program
+        return program_mount_in(worker.template) is not None
+    return program_configmap.mounts_program(worker.template)
 
 
 def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> Project | None:
@@ -106,7 +108,7 @@ def select_project(manifest: Path, job: BackupSyncJob, selection: Selection) -> 
             f"{requested_by}: spec.program.configMap = {program.config_map!r} already provides the code; to "
             "upload these files instead, pass --set program.configMap=null"
         )
-    if requested_by and program_configmap.mounts_at(job.spec.worker.template):
+    if requested_by and program_mount_in(job.spec.worker.template) is not None:
         raise BackupSyncError(
             f"{requested_by}: the manifest's worker template already mounts {PROGRAM_DIRECTORY}; remove that "
             "mount, or upload nothing with --no-program"

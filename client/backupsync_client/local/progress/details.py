@@ -42,7 +42,7 @@ def stored_details(
 ) -> JobDetails:
     """Build the details of a saved job. An active one without a `pid` is shown as interrupted."""
     aggregator = status.progress.for_display() if status.progress else None
-    details = details_of(Snapshot(job=job, status=status, replicas=(), aggregator=aggregator), verdicts)
+    details = details_of(Snapshot(job=job, status=status, aggregator=aggregator), verdicts)
     if pid is not None or not status.active:
         return details
     stopped = aggregator and structs.replace(aggregator, phase="Suspended")

@@ -21,7 +21,6 @@ class Job(NamedTuple):
     background_save_seconds: float = 1.0
     """The training time that a job on spot machines loses for each checkpoint in the background."""
     checkpoint_seconds: float = 1800.0
-    """The time between periodic checkpoints, on healthy machines."""
     is_ddp: bool = False
     resumes: bool = True
     saves_on_sigterm: bool = True

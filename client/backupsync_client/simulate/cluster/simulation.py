@@ -52,12 +52,10 @@ class JobResult(Struct, frozen=True, kw_only=True, rename="camel"):
     seconds_without: float
     """The training time that the same job would take if no worker were ever replaced."""
     replacements: int
-    """The number of replacement pods that took part in training."""
     withdrawals: int
     """The number of replacement pods that were deleted before they had trained."""
     repeated_steps: int
     failure: str | None
-    """The reason for which the job failed; None if it finished."""
     events: tuple[Event, ...]
 
 

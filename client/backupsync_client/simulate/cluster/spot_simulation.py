@@ -95,7 +95,6 @@ class SpotJobResult(Struct, frozen=True, kw_only=True, rename="camel"):
     returns_to_checkpoint: int
     longest_standstill_seconds: float
     failure: str | None
-    """The reason for which the job failed; None if it did not."""
 
 
 def simulate_spot_job(
