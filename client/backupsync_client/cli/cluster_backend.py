@@ -27,7 +27,7 @@ from backupsync_client.cli.backend import (
     delete_result,
     describe_suspension,
 )
-from backupsync_client.cli.cluster_status import ENDED, event_line, follow_job, render_job, render_jobs
+from backupsync_client.cli.cluster_status import JOB_ENDED, event_line, follow_job, render_job, render_jobs
 from backupsync_client.cli.options import Output, backend_option
 from backupsync_client.cli.output import print_message, print_warning
 from backupsync_client.cluster import Client, ClusterError, Job, LogLine, NotFound
@@ -118,7 +118,7 @@ class ClusterBackend(NamedTuple):
         if unattended_warning:
             parts.append(Text(unattended_warning, style="yellow"))
         failed = follow and current.state != "Succeeded"
-        return CommandResult(text=Group(*parts), data=current, exit_code=ENDED if failed else 0)
+        return CommandResult(text=Group(*parts), data=current, exit_code=JOB_ENDED if failed else 0)
 
     def events(self, job: str) -> CommandResult:
         """List the Kubernetes events of a job, its pods and its PersistentVolumeClaim."""

@@ -23,7 +23,7 @@ from backupsync_client.job_types import Event, Job
 from backupsync_client.status import MAX_ROWS, render_status
 from backupsync_client.status_view import PHASE_STYLES
 
-ENDED: Final = 1
+JOB_ENDED: Final = 1
 """The exit code if a job has failed, or can no longer reach the state that the command waits for."""
 _POLL_SECONDS: Final = 1.0
 _MAX_LINE_INTERVAL_SECONDS: Final = 2.0

@@ -82,7 +82,7 @@ def read_submission(
     manifest: Path,
     namespace: str | None,
     default_namespace: str,
-    packed: Path | None = None,
+    program: Path | None = None,
     pack: bool = True,
     changes: Overrides = NO_OVERRIDES,
     text: str | None = None,
@@ -91,8 +91,8 @@ def read_submission(
 ) -> Submission:
     """Read a manifest, apply `changes` and pack the program. Raises BackupSyncError listing every problem.
 
-    `packed` is the file or directory to pack, by default the one that `spec.program` names. `project`
-    replaces it. If `pack` is false, nothing is packed unless `packed` or `project` is given.
+    `program` is the file or directory to pack, by default the one that `spec.program` names. `project`
+    replaces it. If `pack` is false, nothing is packed unless `program` or `project` is given.
 
     `text` replaces the content of the manifest file. `namespace` must not contradict the manifest's, and
     `default_namespace` applies if neither is set. `secret_variables` names those of the worker's variables
@@ -127,8 +127,8 @@ def read_submission(
         note="; ".join(warnings),
         secret_data=secret_data,
     )
-    selection = Selection(program=packed, work_tree=False)
-    if project is None and (pack or packed):
+    selection = Selection(program=program, work_tree=False)
+    if project is None and (pack or program):
         project = select_project(manifest, checked, selection)
     if project is None:
         return without_code

@@ -369,7 +369,7 @@ class Engine:
                 status=self._status,
                 aggregator=aggregator.for_display() if aggregator else None,
                 stopping=self._signals.requested,
-                starting=waiting_for,
+                waiting_for=waiting_for,
                 output=self._output.read(),
             )
         )

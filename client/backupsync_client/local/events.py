@@ -69,8 +69,7 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     aggregator: AggregatorStatus | None
     """The aggregator's latest known status; None until it has reported one."""
     stopping: bool = False
-    starting: str = ""
-    """What the job is waiting for before it can train, such as workers that are loading; else empty."""
+    waiting_for: str = ""
     output: tuple[OutputRecord, ...] = ()
     """What the program has printed since the previous snapshot."""
 

@@ -5,12 +5,13 @@ key, lock, events.jsonl, explanation.json, verdicts.json, logs/, ports/, trace.j
 checkpoints/.
 """
 
+import fcntl
 import os
 import secrets
 import shlex
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -31,7 +32,7 @@ from backupsync.runtime.file_status import exists, is_dir, is_symlink, names_in
 from backupsync.spec import BackupSyncJob, stored_job
 from backupsync.spec.retired import is_retired
 from backupsync.spec.store_urls import is_store_url
-from backupsync_client.local.files import JobLock, exclusive_lock, state_directory_error, tail
+from backupsync_client.local.files import JobLock, state_directory_error, tail
 from backupsync_client.retired_jobs import refusal
 
 T = TypeVar("T")
@@ -232,9 +233,12 @@ class JobDirectory:
         text = job.model_dump_json(by_alias=True, indent=2, exclude_unset=exclude_unset)
         _write_private(self.job_file, text.encode() + b"\n")
 
-    def editing(self) -> AbstractContextManager[None]:
-        """Lock the manifest against concurrent edits."""
-        return exclusive_lock(self.path / "edit.lock")
+    @contextmanager
+    def editing(self) -> Iterator[None]:
+        """Lock the manifest against concurrent edits, blocking until it is free."""
+        with os.fdopen(os.open(self.path / "edit.lock", os.O_RDWR | os.O_CREAT, 0o600)) as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
 
     def job_signature(self) -> tuple[int, int]:
         """Return a value that changes whenever job.json is replaced or deleted."""

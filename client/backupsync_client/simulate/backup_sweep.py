@@ -80,6 +80,6 @@ def _seconds(setting: Setting, shape: JobShape, most: int, progress: ProgressCal
     step_times = setting.step_times(shape.workers)
     rows = [JobRow(job, b, shape.workers - b) for b in range(most + 1) for job in range(len(step_times))]
     simulator = JobSimulator(shape, step_times, rows)
-    for _ in simulator.run(progress):
+    for _ in simulator.iterations(progress):
         pass
     return [float(seconds.mean()) / shape.iterations for seconds in np.split(simulator.now, most + 1)]

@@ -34,8 +34,6 @@ class Window(NamedTuple):
 
     number: int
     """The position of this measurement window among those of its job, counted from 1."""
-    closed: float
-    """When the measurement window ended, in seconds since the job started."""
     iterations: int
     seconds: float
     iteration_p50: float
@@ -43,12 +41,10 @@ class Window(NamedTuple):
     """The mini-batches whose full step time was measured, which are all that `busy` covers."""
     busy: Floats
     """The median step time in seconds; NaN if none was measured."""
-    late: Floats
+    late_ratio: Floats
     """The fraction of iterations in which the rank's gradient was the N-th, dropped or missing."""
-    accepted: Floats
-    """The fraction of iterations in which the rank's gradient was accepted."""
-    whole: Flags
-    """For each rank, whether it was neither restarted nor replaced during the measurement window."""
+    accepted_ratio: Floats
+    same_process: Flags
 
 
 class Block(NamedTuple):
@@ -74,7 +70,7 @@ class WindowAccumulator:
         self._busy: Floats = np.full((rows, 2 * iterations, 2 * workers), np.nan)
         self._accepted: Counts = np.zeros((rows, workers), dtype=np.int64)
         self._late: Counts = np.zeros((rows, workers), dtype=np.int64)
-        self._whole: Flags = np.ones((rows, workers), dtype=bool)
+        self._same_process: Flags = np.ones((rows, workers), dtype=bool)
 
     def add(self, seconds: Floats, own: Floats, carried: Floats, accepted: Flags, late: Flags) -> None:
         """Record one iteration of every row; all arrays but `seconds` are by row and rank.
@@ -96,10 +92,10 @@ class WindowAccumulator:
 
     def forget(self, row: int, rank: int) -> None:
         """Discard a rank's measurements in the current window of the job `row`, as its process is new."""
-        workers = self._whole.shape[1]
+        workers = self._same_process.shape[1]
         self._busy[row, :, [rank, rank + workers]] = np.nan
         self._accepted[row, rank] = 0
-        self._whole[row, rank] = False
+        self._same_process[row, rank] = False
 
     def open_number(self, row: int) -> int:
         """Return the number, from 1, of the measurement window that the simulated job `row` is in."""
@@ -112,7 +108,7 @@ class WindowAccumulator:
         if not due.size:
             return []
         longest = int(self._length[due].max())
-        workers = self._whole.shape[1]
+        workers = self._same_process.shape[1]
         times = self._times[due, :longest]
         busy = self._busy[due, :longest]
         both = np.concatenate([busy[:, :, :workers], busy[:, :, workers:]], axis=1)
@@ -124,15 +120,14 @@ class WindowAccumulator:
             self._number[row] += 1
             window = Window(
                 number=int(self._number[row]),
-                closed=float(now[row]),
                 iterations=length,
                 seconds=float(now[row] - self._opened[row]),
                 iteration_p50=float(p50[index, 0]),
                 samples=samples[index],
                 busy=medians[index],
-                late=self._late[row] / length,
-                accepted=self._accepted[row] / length,
-                whole=self._whole[row].copy(),
+                late_ratio=self._late[row] / length,
+                accepted_ratio=self._accepted[row] / length,
+                same_process=self._same_process[row].copy(),
             )
             closed.append((row, window))
         self._open(due, now)
@@ -143,7 +138,7 @@ class WindowAccumulator:
         self._length[rows] = 0
         self._accepted[rows] = 0
         self._late[rows] = 0
-        self._whole[rows] = True
+        self._same_process[rows] = True
         self._times[rows] = np.nan
         self._busy[rows] = np.nan
 
@@ -205,7 +200,7 @@ class JobRow(NamedTuple):
 class JobSimulator:
     """Simulates many training jobs at once, each as one row of its arrays.
 
-    The simulators in this package create it and iterate over `run` or `iterations`, on one thread. Between
+    The simulators in this package create it and iterate over `iterations`, on one thread. Between
     two yields, they apply a straggler rule's decisions with methods such as `restart` and `surge`. All rows
     are always at the same iteration, but each has its own clock.
     """
@@ -249,12 +244,8 @@ class JobSimulator:
         self._episodes = EpisodeFactors([row.episodes for row in rows], workers)
         self.windows = WindowAccumulator(count, workers, shape.window_iterations, shape.window_seconds)
 
-    def run(self, progress: ProgressCallback = ignore_progress) -> Iterator[list[tuple[int, Window]]]:
-        """Run all jobs to the end, and yield the (row, window) pairs whenever windows close."""
-        return filter(None, self.iterations(progress))
-
     def iterations(self, progress: ProgressCallback = ignore_progress) -> Iterator[list[tuple[int, Window]]]:
-        """Like `run`, but yield after every iteration, even if no window has closed."""
+        """Run all jobs to the end, and yield the (row, window) pairs that each iteration closes."""
         while self.iteration < self.shape.iterations:
             if self.iteration % BLOCK == 0:
                 progress(self.iteration / self.shape.iterations)

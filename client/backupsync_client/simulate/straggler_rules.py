@@ -106,7 +106,7 @@ class Threshold:
 
     def judge(self, window: Window, state: JobState) -> Decision:
         """Flag and replace the workers that meet this rule's condition in the measurement `window`."""
-        measured = window.whole & state.ready & ~np.isnan(window.busy)
+        measured = window.same_process & state.ready & ~np.isnan(window.busy)
         flagged = self._condition(window, measured) & measured if measured.any() else measured
         return _replacing(flagged, state)
 
@@ -133,7 +133,7 @@ class _DlRover:
         same = np.array(
             [earlier == current for earlier, current in zip(processes, state.processes, strict=True)]
         )
-        measured = window.whole & state.ready & same & ~np.isnan(window.busy) & ~np.isnan(before)
+        measured = window.same_process & state.ready & same & ~np.isnan(window.busy) & ~np.isnan(before)
         if measured.sum() <= 3:
             return Decision(flagged)
         faster = np.minimum(window.busy, before)
@@ -164,13 +164,13 @@ def with_patience(rule: Rule, windows: int) -> Rule:
     """Return a straggler rule that acts only once `rule` has flagged a worker `windows` times in a row."""
     if windows == 1:
         return rule
-    what = f"{rule.description}, if that holds for {windows} measurement windows in a row"
-    return Rule(rule.name, what, lambda: _ConsecutiveWindows(rule.new_detector(), windows))
+    description = f"{rule.description}, if that holds for {windows} measurement windows in a row"
+    return Rule(rule.name, description, lambda: _ConsecutiveWindows(rule.new_detector(), windows))
 
 
 def drop_ratio(window: Window, _measured: Flags) -> Flags:
     """Flag the workers that had over 80 % of their gradients dropped as late: a naive straggler rule."""
-    flagged: Flags = 1.0 - window.accepted > 0.8
+    flagged: Flags = 1.0 - window.accepted_ratio > 0.8
     return flagged
 
 
@@ -182,7 +182,7 @@ def nvrx(window: Window, measured: Flags) -> Flags:
 
 def envoy(window: Window, measured: Flags) -> Flags:
     """Flag the workers with unusually few on-time gradients, as Envoy's outlier detection would."""
-    rate = np.where(measured, window.accepted, np.inf)
+    rate = np.where(measured, window.accepted_ratio, np.inf)
     if measured.sum() < 5:
         return np.zeros_like(measured)
     low = rate < np.mean(rate[measured]) - 1.9 * np.std(rate[measured])
@@ -331,8 +331,8 @@ def window_samples(window: Window, processes: Sequence[ProcessId], at: float) ->
     """Return a window's statistics as the aggregator's metrics, scraped at Unix time `at`."""
     count = window.samples.tolist()
     busy = window.busy.tolist()
-    late = window.late.tolist()
-    accepted = window.accepted.tolist()
+    late = window.late_ratio.tolist()
+    accepted = window.accepted_ratio.tolist()
     return Samples(
         at=at,
         window_id=window.number,
@@ -360,23 +360,23 @@ def window_samples(window: Window, processes: Sequence[ProcessId], at: float) ->
 def backupsync_rule(spec: StragglerSpec, shape: JobShape) -> Rule:
     """Return the BackupSync rule, break-even or threshold, that a new job with `spec` gets."""
     if _uses_break_even(spec):
-        what = "BackupSync's break-even rule, which a job with these settings gets"
-        return Rule("ours", what, lambda: BreakEvenDetector(spec, shape))
-    what = "BackupSync's threshold rule, which a job with these settings gets"
-    return Rule("ours", what, lambda: BackupSyncDetector(spec, shape))
+        description = "BackupSync's break-even rule, which a job with these settings gets"
+        return Rule("ours", description, lambda: BreakEvenDetector(spec, shape))
+    description = "BackupSync's threshold rule, which a job with these settings gets"
+    return Rule("ours", description, lambda: BackupSyncDetector(spec, shape))
 
 
 def other_backupsync_rule(spec: StragglerSpec, shape: JobShape) -> Rule:
     """Return the rule that `spec` does not select, with `minimumPeers` lowered for a small job."""
     if not _uses_break_even(spec):
-        what = "BackupSync's break-even rule (spec.stragglers.rule: BreakEven)"
-        return Rule("break-even", what, lambda: BreakEvenDetector(spec, shape))
-    what = "BackupSync's threshold rule (spec.stragglers.rule: Threshold)"
+        description = "BackupSync's break-even rule (spec.stragglers.rule: BreakEven)"
+        return Rule("break-even", description, lambda: BreakEvenDetector(spec, shape))
+    description = "BackupSync's threshold rule (spec.stragglers.rule: Threshold)"
     peers = max(FEWEST_PEERS, shape.workers - 1)
     if peers < spec.minimum_peers:
-        what += f", with minimumPeers lowered to {peers}"
+        description += f", with minimumPeers lowered to {peers}"
         spec = spec.model_copy(update={"minimum_peers": peers})
-    return Rule("threshold", what, lambda: BackupSyncDetector(spec, shape))
+    return Rule("threshold", description, lambda: BackupSyncDetector(spec, shape))
 
 
 def _uses_break_even(spec: StragglerSpec) -> bool:

@@ -188,7 +188,7 @@ def test_a_template_that_brings_its_program_is_left_alone(folder):
     assert submission.program is None
     assert "not uploaded" in submission.program_source
     with pytest.raises(BackupSyncError, match=r"the manifest's worker template already mounts /program"):
-        read_submission(path, None, "team", packed=folder / "digits.py")
+        read_submission(path, None, "team", program=folder / "digits.py")
     path.write_text(MANIFEST)
     assert read_submission(path, None, "team", pack=False).program is None
 
@@ -207,7 +207,7 @@ def test_a_custom_image_provides_the_program_unless_one_is_given(folder):
     own = "\n  worker: {template: {spec: {containers: [{name: worker, image: mine}]}}}\n"
     (folder / "job.yaml").write_text(MANIFEST.rstrip() + own)
     assert read_submission(folder / "job.yaml", None, "team").program is None
-    named = read_submission(folder / "job.yaml", None, "team", packed=folder / "digits.py")
+    named = read_submission(folder / "job.yaml", None, "team", program=folder / "digits.py")
     assert named.program is not None
     assert named.job["spec"]["worker"]["template"]["spec"]["containers"][0]["image"] == "mine"
 
@@ -263,7 +263,7 @@ def test_binary_files_are_packed_too():
 def test_a_missing_or_empty_program_is_refused(folder, name):
     (folder / "empty").mkdir()
     with pytest.raises(BackupSyncError, match=f"--program .*{name}: (no such file|contains no files)"):
-        read_submission(folder / "job.yaml", None, "team", packed=folder / name)
+        read_submission(folder / "job.yaml", None, "team", program=folder / name)
 
 
 def test_a_template_keeps_its_contents():

@@ -26,9 +26,10 @@ def result(monkeypatch, **answer):
 
     monkeypatch.setattr(straggler_rules, "assess", assess)
     window = Window(
-        number=3, closed=360.0, iterations=60, seconds=121.0, iteration_p50=2.0,
-        samples=np.array([15, 0, 9]), busy=np.array([2.0, np.nan, 4.0]), late=np.array([0.1, 1.0, 0.9]),
-        accepted=np.array([1.0, 0.0, 0.2]), whole=np.array([True, True, False]),
+        number=3, iterations=60, seconds=121.0, iteration_p50=2.0,
+        samples=np.array([15, 0, 9]), busy=np.array([2.0, np.nan, 4.0]),
+        late_ratio=np.array([0.1, 1.0, 0.9]), accepted_ratio=np.array([1.0, 0.0, 0.2]),
+        same_process=np.array([True, True, False]),
     )  # fmt: skip
     state = JobState(
         now=360.0, processes=(ProcessId(), ProcessId(2), ProcessId(1, start=1)),

@@ -15,7 +15,7 @@ def slow(rank, factor, **binding):
 
 
 def play(world):
-    windows = [closed for closing in world.run() for closed in closing]
+    windows = [closed for closing in filter(None, world.iterations()) for closed in closing]
     assert world.iteration == world.shape.iterations
     return windows
 
@@ -25,8 +25,8 @@ def test_equal_workers_take_one_step_per_iteration_and_n_are_accepted(world):
     assert world.now.tolist() == [pytest.approx(200.0)]
     assert [window.number for _, window in windows] == list(range(1, 21))
     for _, window in windows:
-        assert window.accepted.sum() == pytest.approx(3.0), "N, though all arrive at one instant"
-        assert window.late.sum() == pytest.approx(2.0), "the N-th arrival and all later ones"
+        assert window.accepted_ratio.sum() == pytest.approx(3.0), "N, though all arrive at one instant"
+        assert window.late_ratio.sum() == pytest.approx(2.0), "the N-th arrival and all later ones"
         assert (window.busy[window.samples > 0] == 1.0).all()
 
 
@@ -43,7 +43,7 @@ def test_a_backup_hides_one_slow_worker_and_not_two(world):
 def test_a_late_worker_abandons_all_but_one_ticket_in_four(world):
     """Three times as slow and always late: a completed ticket takes 3 iterations, an abandoned one 1."""
     windows = play(world([slow(3, 3.0)], iterations=3000))
-    assert all(window.accepted[3] == 0 and window.late[3] == 1 for _, window in windows)
+    assert all(window.accepted_ratio[3] == 0 and window.late_ratio[3] == 1 for _, window in windows)
     assert all(window.busy[3] == 3.0 for _, window in windows if window.samples[3])
     samples = sum(int(window.samples[3]) for _, window in windows)
     # 1/4 of tickets finish in 3 iterations and 3/4 are abandoned after 1: 1.5 iterations per ticket.
@@ -63,16 +63,16 @@ def test_a_worker_that_finishes_a_late_batch_joins_the_current_iteration_late(wo
 
 def test_a_dead_worker_is_missed_until_it_is_back(world):
     windows = play(world([{"kind": "Kill", "ranks": [1], "firstIteration": 50}], restart_seconds=10.0))
-    shares = [float(window.accepted[1]) for _, window in windows]
+    shares = [float(window.accepted_ratio[1]) for _, window in windows]
     assert shares[5] == 0.0, "ten seconds, ten iterations"
     assert all(share > 0 for at, share in enumerate(shares) if at not in (5, 6))
-    assert [bool(window.whole[1]) for _, window in windows].count(False) == 1
+    assert [bool(window.same_process[1]) for _, window in windows].count(False) == 1
 
 
 def test_a_worker_that_dies_at_every_start_is_never_in_time(world):
     doomed = {"kind": "Kill", "ranks": [1], "firstIteration": 50, "starts": None}
     windows = play(world := world([doomed], restart_seconds=10.0))
-    assert all(window.accepted[1] == 0 for _, window in windows[5:])
+    assert all(window.accepted_ratio[1] == 0 for _, window in windows[5:])
     assert world.processes[0][1].start == pytest.approx(150 / 10, abs=1), "ten seconds a start, and no sooner"
 
 
@@ -90,7 +90,7 @@ def test_more_deaths_than_backups_stop_the_job_until_one_is_back(world):
 
 def test_a_surge_replaces_a_slow_worker_without_a_pause(world):
     world = world([slow(0, 2.0, attempts=[1]), slow(1, 2.0)], surge_seconds=30.0)
-    for closed in world.run():
+    for closed in filter(None, world.iterations()):
         if closed[0][1].number == 2:
             world.surge(0, 0)
             assert world.surging(0).tolist() == [True, False, False, False]
@@ -102,7 +102,7 @@ def test_a_surge_replaces_a_slow_worker_without_a_pause(world):
 
 def test_a_cancelled_candidate_never_comes(world):
     world = world([slow(0, 2.0, attempts=[1])])
-    for closed in world.run():
+    for closed in filter(None, world.iterations()):
         number = closed[0][1].number
         if number == 2:
             world.surge(0, 0)
@@ -113,7 +113,7 @@ def test_a_cancelled_candidate_never_comes(world):
 
 def test_a_restart_is_a_short_absence_of_the_same_attempt(world):
     world = world(restart_seconds=5.0)
-    for closed in world.run():
+    for closed in filter(None, world.iterations()):
         if closed[0][1].number == 2:
             world.restart(0, 2)
             assert world.ready(0).tolist() == [True, True, False, True]
@@ -124,7 +124,7 @@ def test_a_restart_is_a_short_absence_of_the_same_attempt(world):
 
 def test_a_new_process_is_slow_at_first(world):
     world = world(required=4, backups=0, cold_iterations=7, cold_factor=3.0, restart_seconds=5.0)
-    for closed in world.run():
+    for closed in filter(None, world.iterations()):
         if closed[0][1].number == 2:
             world.restart(0, 2)
     assert world.now[0] == pytest.approx(20 + 5 + 7 * 3 + (180 - 7))
@@ -176,12 +176,12 @@ def test_every_iteration_accepts_n_gradients_under_any_actions(required, backups
     )
     world = JobSimulator(shape, [make_times], [JobRow(0, 0)])
     before = 0.0
-    for closed in world.run():
+    for closed in filter(None, world.iterations()):
         [(_, window)] = closed
-        if window.whole.all():  # else the shares are of different numbers of iterations
-            assert window.accepted.sum() == pytest.approx(required)
-        assert ((window.accepted >= 0) & (window.accepted <= 1)).all()
-        assert ((window.late >= 0) & (window.late <= 1)).all()
+        if window.same_process.all():  # else the shares are of different numbers of iterations
+            assert window.accepted_ratio.sum() == pytest.approx(required)
+        assert ((window.accepted_ratio >= 0) & (window.accepted_ratio <= 1)).all()
+        assert ((window.late_ratio >= 0) & (window.late_ratio <= 1)).all()
         assert world.now[0] > before, "time always advances"
         before = world.now[0]
         for _, rank, surges in (step for step in steps if step[0] == window.number and step[1] < workers):

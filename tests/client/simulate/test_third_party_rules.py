@@ -14,13 +14,14 @@ from backupsync_client.simulate.straggler_rules import (
 )
 
 
-def window(busy, accepted=None, whole=None, number=1):
+def window(busy, accepted=None, same_process=None, number=1):
     count = len(busy)
     return Window(
-        number=number, closed=120.0 * number, iterations=60, seconds=120.0, iteration_p50=2.0,
+        number=number, iterations=60, seconds=120.0, iteration_p50=2.0,
         samples=np.full(count, 15), busy=np.array(busy, float),
-        late=np.zeros(count), accepted=np.array(accepted if accepted is not None else [0.8] * count, float),
-        whole=np.ones(count, bool) if whole is None else np.array(whole),
+        late_ratio=np.zeros(count),
+        accepted_ratio=np.array(accepted if accepted is not None else [0.8] * count, float),
+        same_process=np.ones(count, bool) if same_process is None else np.array(same_process),
     )  # fmt: skip
 
 
@@ -96,7 +97,7 @@ def test_absent_workers_and_those_being_replaced_are_skipped(name):
     assert surged(name, slow, slow) == (9,)
     assert surged(name, slow, slow, surging=[9]) == ()
     assert surged(name, slow, slow, ready=[True] * 9 + [False]) == ()
-    partly = window([*EQUAL, 5.0], [0.9] * 9 + [0.0], whole=[True] * 9 + [False])
+    partly = window([*EQUAL, 5.0], [0.9] * 9 + [0.0], same_process=[True] * 9 + [False])
     assert surged(name, partly, partly) == ()
     unknown = window([*EQUAL, np.nan], [0.9] * 9 + [0.0])
     assert surged(name, unknown, unknown) == ()

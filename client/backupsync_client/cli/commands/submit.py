@@ -15,7 +15,7 @@ from backupsync.errors import BackupSyncError
 from backupsync.planner.kube import names
 from backupsync_client.cli.backend_selection import with_cluster
 from backupsync_client.cli.cluster_backend import ClusterBackend
-from backupsync_client.cli.cluster_status import ENDED, follow_job, job_line
+from backupsync_client.cli.cluster_status import JOB_ENDED, follow_job, job_line
 from backupsync_client.cli.job_source import DryRunOption, JobOptions, to_yaml
 from backupsync_client.cli.options import JobName, Output, OutputOption, option_group
 from backupsync_client.cli.output import print_json, print_message
@@ -120,7 +120,7 @@ def submit(
     elif not follow:
         print_text(f"job {job.name}: follow it with `{_logs_command(submission, target, job)}`")
     if follow and job.state != "Succeeded":
-        raise typer.Exit(ENDED)
+        raise typer.Exit(JOB_ENDED)
 
 
 @with_cluster
@@ -148,7 +148,7 @@ def wait(
             reached = client.wait(job, state, timeout=timeout)
         except (Ended, TimedOut) as error:
             print_message(str(error))
-            raise typer.Exit(ENDED if isinstance(error, Ended) else TIMED_OUT) from None
+            raise typer.Exit(JOB_ENDED if isinstance(error, Ended) else TIMED_OUT) from None
     if output is Output.JSON:
         print_json(reached)
     else:

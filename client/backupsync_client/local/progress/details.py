@@ -24,7 +24,9 @@ from backupsync_client.local.state_directory import JobDirectory
 
 def details_of(snapshot: Snapshot, verdicts: tuple[WorkerHealth, ...] = ()) -> JobDetails:
     """Convert a local job's snapshot to the details that the status views show."""
-    local = LocalRun(phase=phase_of(snapshot), aggregator=snapshot.aggregator, waiting_for=snapshot.starting)
+    local = LocalRun(
+        phase=phase_of(snapshot), aggregator=snapshot.aggregator, waiting_for=snapshot.waiting_for
+    )
     return JobDetails(
         job=_as_job(snapshot.job, snapshot.status, verdicts),
         now=datetime.now(UTC),

@@ -106,7 +106,7 @@ class PlainProgress(PlainDisplay, _Reporter):
 
     def show(self, snapshot: Snapshot) -> None:
         """Print the program's new output, and a progress line if one is due (less often during startup)."""
-        self._min_interval = _STARTING_SECONDS if snapshot.starting else EVERY_SECONDS
+        self._min_interval = _STARTING_SECONDS if snapshot.waiting_for else EVERY_SECONDS
         super().show(snapshot)
 
     def add_event(self, line: str, *, warning: bool) -> None:
@@ -169,8 +169,8 @@ def progress_line(snapshot: Snapshot) -> str:
     """Format a job's progress as one line."""
     status = snapshot.aggregator
     head = f"{snapshot.job.metadata.name}: {phase_of(snapshot)}"
-    if status is None or snapshot.starting:
-        return f"{head} {snapshot.starting}".rstrip()
+    if status is None or snapshot.waiting_for:
+        return f"{head} {snapshot.waiting_for}".rstrip()
     is_starting = snapshot.status.phase == "Pending"  # after a resume, no aggregator has answered yet
     if status.iteration and is_aggregator_silent(snapshot.status.conditions) and not is_starting:
         return f"{head}  iteration {formatting.count(status.iteration)}  {formatting.AGGREGATOR_SILENT_TEXT}"
