@@ -11,21 +11,24 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from typing import Final, TypeVar
+from textwrap import wrap
+from typing import Final, NamedTuple, TypeVar
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 from matplotlib.text import Text
+from matplotlib.ticker import PercentFormatter
 from msgspec.structs import replace
 
+from backupsync.analysis.waiting.time_shares import PARTS
 from backupsync.errors import BackupSyncError
 from backupsync.report import Report
 from backupsync.report.model import CurvePoint, EvaluationPoint, LoggedPoint
 from backupsync.runtime.logs import printable_lines
 from backupsync_client.plotting import report_panels
-from backupsync_client.plotting.report_panels import metric_panel
-from backupsync_client.plotting.waiting_panel import shares_of, time_shares
+from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS
+from backupsync_client.plotting.report_panels import PlottedRun, metric_panel
 
 _PAUSE_FACTOR: Final = 5
 """A gap between two points counts as a pause above this multiple of the median gap."""
@@ -36,6 +39,7 @@ _MISSING_GLYPH: Final = re.compile(r"Glyph (\d+) .* missing from")
 _Point = TypeVar("_Point", CurvePoint, EvaluationPoint, LoggedPoint)
 FORMATS: Final = ("png", "svg", "pdf")
 COLOURS: Final = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+_BAR_TEXT_WIDTH: Final = 150
 
 
 def without_pauses(report: Report) -> Report:
@@ -105,10 +109,7 @@ def check_format(out: Path) -> None:
 
 def draw(reports: Sequence[Report], names: Sequence[str] = ()) -> Figure:
     """Draw the reports, with an extra panel for each metric in `names`, without pyplot's global state."""
-    runs = [
-        report_panels.PlottedRun(without_pauses(report), COLOURS[index])
-        for index, report in enumerate(reports)
-    ]
+    runs = [PlottedRun(without_pauses(report), COLOURS[index]) for index, report in enumerate(reports)]
     shares = shares_of(runs)
     extra: list[report_panels.Panel] = [partial(metric_panel, name=name) for name in names]
     if any(run.balances for run in runs):
@@ -145,3 +146,64 @@ def apply_style(axes: Axes) -> None:
     axes.spines[["top", "right"]].set_visible(False)
     axes.grid(visible=True, alpha=0.25, linewidth=0.6)
     axes.set_axisbelow(True)
+
+
+class Share(NamedTuple):
+    """One bar of the plot "Where the time went": an activity or a slowdown, and its fraction of the time."""
+
+    label: str
+    ratio: float
+    colour: str
+    remedy: str = ""
+    is_finding: bool = False
+
+    @property
+    def lines(self) -> list[str]:
+        """The text beside this bar of the plot of where the time went: its percentage, label and any fix."""
+        remedy = wrap(f"remedy: {self.remedy}", _BAR_TEXT_WIDTH) if self.remedy else []
+        return [*wrap(f"{self.ratio:.0%} {self.label}", _BAR_TEXT_WIDTH), *remedy]
+
+    @property
+    def height(self) -> float:
+        """The height in inches of the row that this bar and its text take in the plot."""
+        return max(0.42, 0.1 + 0.16 * len(self.lines))
+
+
+def shares_of(runs: Sequence[PlottedRun]) -> list[Share]:
+    """Return the bars of the plot "Where the time went", for each run whose report has that analysis."""
+    shares = []
+    for run in runs:
+        if breakdown := run.report.time_breakdown:
+            name = f": {run.label}" if len(runs) > 1 else ""
+            shares += [
+                Share(f"{PARTS[part]}{name}", ratio, PART_COLOURS[part])
+                for part, ratio in breakdown.shares().items()
+                if round(ratio, 2)
+            ]
+            shares += [
+                Share(
+                    f"{finding.message}{name}",
+                    finding.ratio,
+                    CAUSE_COLOURS.get(finding.cause, CAUSE_COLOURS["unknown"]),
+                    finding.remedy,
+                    is_finding=True,
+                )
+                for finding in breakdown.findings
+            ]
+    return shares
+
+
+def time_shares(axes: Axes, shares: Sequence[Share]) -> None:
+    """Plot thick bars for the activities, and thin ones for the findings that explain them."""
+    top = 0.0
+    for share in shares:
+        thickness = 0.16 if share.is_finding else 0.33
+        bar = axes.barh(top + share.height / 2, share.ratio, thickness, color=share.colour)
+        text = "\n".join(share.lines)
+        size = 9 if share.is_finding else 10
+        axes.bar_label(bar, [text], padding=5, size=size, parse_math=False, in_layout=False)
+        top += share.height
+    end = max([1, *(3 * share.ratio for share in shares if share.is_finding)])  # room for the text
+    axes.set(title="Where the time went", xlabel="share of the training time", xlim=(0, 1.1 * end), yticks=[])
+    axes.set(ylim=(top, 0), xticks=[0, 0.25, 0.5, 0.75, 1])
+    axes.xaxis.set_major_formatter(PercentFormatter(1))

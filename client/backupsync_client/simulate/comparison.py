@@ -23,7 +23,6 @@ from backupsync_client.simulate.straggler_rules import NEVER, BreakEvenDetector,
 
 FIRST_SEED: Final = 1000
 """The first seed on which rules are evaluated. The lower ones serve to tune their thresholds."""
-TUNING_SEEDS: Final = range(FIRST_SEED)
 ALL = "all"
 
 

@@ -33,7 +33,6 @@ GUMBEL: Final[Rules] = [{"kind": "Gumbel", "loc": 0.954, "scale": 0.1115}]
 JITTER: Final[Rules] = [{"kind": "LogNormal", "sigma": 0.02}]
 UNEVEN: Final[Rules] = [*JITTER, {"kind": "Gumbel", "loc": 0.948, "scale": 0.09, "drawnBy": "Ticket"}]
 """Uneven batches vary step times by 12 %, as in the long-context job of Lin et al. (OSDI 2025)."""
-BREAK_EVEN: Final = "break-even"
 DEFAULT_SECONDS: Final = 4 * 3600.0
 """How long a job trains by default if no worker is slow. One with very short steps is shortened."""
 _USUAL_MAX_ITERATIONS: Final = 20_000
@@ -273,7 +272,7 @@ def _named(names: Sequence[str]) -> Sequence[Scenario]:
     by_name: dict[str, Sequence[Scenario]] = {
         scenario.name: [scenario] for scenario in (*SCENARIOS, *BREAK_EVEN_SCENARIOS)
     }
-    by_name[BREAK_EVEN] = BREAK_EVEN_SCENARIOS
+    by_name["break-even"] = BREAK_EVEN_SCENARIOS
     if unknown := [name for name in names if name not in by_name]:
         raise BackupSyncError(
             f"unknown scenario {unknown[0]}; choose from {', '.join(by_name)}, or cluster, which runs and "

@@ -3,7 +3,7 @@
 import pytest
 
 from backupsync.spec import StragglerSpec
-from backupsync_client.simulate.comparison import FIRST_SEED, TUNING_SEEDS, compare
+from backupsync_client.simulate.comparison import FIRST_SEED, compare
 from backupsync_client.simulate.job_model import JobShape
 from backupsync_client.simulate.scenarios import builtin_scenarios
 from backupsync_client.simulate.straggler_rules import THIRD_PARTY_RULES, backupsync_rule
@@ -22,11 +22,6 @@ def result():
         shape,
         FIRST_SEED,
     )
-
-
-def test_evaluation_and_tuning_share_no_seed():
-    assert FIRST_SEED not in TUNING_SEEDS
-    assert max(TUNING_SEEDS) < FIRST_SEED
 
 
 def test_few_healthy_workers_are_replaced(result):

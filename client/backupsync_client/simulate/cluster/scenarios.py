@@ -12,8 +12,6 @@ from backupsync_client.simulate.cluster.simulation import JobResult, simulate_jo
 from backupsync_client.simulate.job_model import ProgressCallback, ignore_progress
 from backupsync_client.simulate.scenarios import JITTER, UNEVEN
 
-CLUSTER: Final = "cluster"
-
 
 class ScenarioResult(Struct, frozen=True, kw_only=True, rename="camel"):
     """The results of one cluster scenario's simulated jobs, either in DDP mode or with a parameter server."""
@@ -163,5 +161,5 @@ CLUSTER_SCENARIOS: Final = (
 )
 BY_NAME: Final[dict[str, Sequence[ClusterScenario]]] = {
     **{scenario.name: [scenario] for scenario in CLUSTER_SCENARIOS},
-    CLUSTER: CLUSTER_SCENARIOS,
+    "cluster": CLUSTER_SCENARIOS,
 }

@@ -16,7 +16,6 @@ from backupsync_client.simulate.cluster.spot_simulation import (
     simulate_spot_job,
 )
 
-SPOT: Final = "spot"
 PULL_SECONDS: Final = 120.0
 """The time from when a new machine is paid for until a worker's process starts on it."""
 _JOB: Final = Job(
@@ -99,5 +98,5 @@ SPOT_SCENARIOS: Final = tuple(
 )
 SPOT_BY_NAME: Final[dict[str, Sequence[SpotScenario]]] = {
     **{name: [scenario for scenario in SPOT_SCENARIOS if scenario.name == name] for name, _, _ in _MARKETS},
-    SPOT: SPOT_SCENARIOS,
+    "spot": SPOT_SCENARIOS,
 }
