@@ -15,7 +15,6 @@ from backupsync_client.cli.commands import (
     manage,
     nodes,
     plan,
-    plot,
     run,
     simulate,
     status,
@@ -66,5 +65,5 @@ _register("Inspect jobs", status.list_jobs, status.status, status.events, status
 _register("Monitor jobs", status.logs, export.metrics, export.export, nodes.nodes)
 _register("Manage jobs", manage.scale, manage.suspend, manage.resume, manage.delete)
 _register("Get results", checkpoints.get_model, files.files, files.get_files, checkpoints.checkpoints)
-_register("Get results", compare.compare_jobs, plot.plot)
+_register("Get results", compare.compare_jobs, compare.plot)
 _register("Tune settings", plan.plan, simulate.simulate)

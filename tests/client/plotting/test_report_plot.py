@@ -16,7 +16,7 @@ from backupsync.report.model import (
     RedistributionReport,
     WorkerReport,
 )
-from backupsync_client.cli.commands.plot import disambiguate_names
+from backupsync_client.cli.commands.compare import disambiguate_names
 from backupsync_client.plotting.colours import CAUSE_COLOURS, PART_COLOURS
 from backupsync_client.plotting.report import COLOURS, PlotError, draw, plot
 

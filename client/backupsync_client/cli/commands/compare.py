@@ -1,8 +1,10 @@
-"""`backupsync compare`."""
+"""`backupsync compare` and `backupsync plot`, which set runs side by side."""
 
 import json
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
@@ -12,9 +14,9 @@ from rich.text import Text
 
 from backupsync.analysis.best_and_mean_metrics import Best
 from backupsync.planner.lifecycle.types.status import JobStatus
-from backupsync.report import from_trace, read_report
+from backupsync.report import Report, from_trace, read_report
 from backupsync.report.comparison import ComparedRun, Result, best, compare, disambiguate
-from backupsync.runtime.file_status import exists
+from backupsync.runtime.file_status import exists, is_file
 from backupsync.runtime.formatting import percent
 from backupsync.runtime.logs import printable
 from backupsync.spec.retired import is_retired
@@ -22,12 +24,13 @@ from backupsync.trace import TraceError, read_trace
 from backupsync_client.cli.backend import CommandResult
 from backupsync_client.cli.local_backend import LocalBackend
 from backupsync_client.cli.options import Output, OutputOption, StateDir
-from backupsync_client.cli.output import print_result
-from backupsync_client.console import LiteralConsole
+from backupsync_client.cli.output import print_result, print_warning
+from backupsync_client.console import LiteralConsole, print_text
 from backupsync_client.formatting import clock, format_metric
 from backupsync_client.local.state_directory import JobDirectory, state_root
 
 _SETTINGS_IN_A_LINE: Final = 3
+_MAX_SERIES = 60
 
 
 def compare_jobs(
@@ -174,3 +177,52 @@ def _metric(run: ComparedRun, name: str, highest: float | None) -> Text:
     return Text(
         format_metric(value, run.measured_at.get(name)), style="bold green" if value == highest else ""
     )
+
+
+def plot(
+    runs: Annotated[
+        list[Path],
+        typer.Argument(
+            metavar="RUN",
+            help="Runs to plot. Each is the name of a local job, or a file written by `backupsync run "
+            "--report` or `--trace` (*.jsonl).",
+        ),
+    ],
+    output: Annotated[
+        Path, typer.Option("-o", "--output", metavar="FILE", help="PNG, SVG or PDF file to write.")
+    ] = Path("plot.png"),
+    state_dir: StateDir = None,
+) -> None:
+    """Plot the timing and metrics of one or more runs.
+
+    Shows iteration times, gradient arrival times, how many of each worker's gradients were used or dropped as
+    late, and up to 60 logged metrics.
+    """
+    reports = disambiguate_names(
+        [_report(path, state_root(state_dir)) for path in runs], [path.stem for path in runs]
+    )
+    # Imported late, because matplotlib takes a second to load.
+    from backupsync_client.plotting.report import plot as draw  # noqa: PLC0415
+    from backupsync_client.plotting.report_panels import metric_names  # noqa: PLC0415
+
+    if missing := draw(reports, output, metric_names(reports)[:_MAX_SERIES]):
+        print_warning(
+            f"{output} shows boxes for the characters {missing}, which its font lacks; name a font that has "
+            "them as font.family in a file matplotlibrc in the working directory"
+        )
+    print_text(str(output))
+
+
+def disambiguate_names(reports: Sequence[Report], files: Sequence[str]) -> list[Report]:
+    """Append the name of its file, from `files`, to each report name that is not unique."""
+    names = [report.name for report in reports]
+    return [
+        structs.replace(report, name=f"{report.name}: {file}") if names.count(report.name) > 1 else report
+        for report, file in zip(reports, files, strict=True)
+    ]
+
+
+def _report(path: Path, state: Path) -> Report:
+    if not is_file(path) and (job := JobDirectory(state, str(path))).exists:
+        path = job.trace_file
+    return from_trace(read_trace(path)) if path.suffix == ".jsonl" else read_report(path)

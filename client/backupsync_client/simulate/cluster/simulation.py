@@ -23,9 +23,8 @@ from backupsync_client.simulate.job_model import (
     Window,
     ignore_progress,
 )
-from backupsync_client.simulate.loss_metrics import LossMetrics
 from backupsync_client.simulate.step_times import BLOCK, StepTimes
-from backupsync_client.simulate.straggler_rules import EPOCH, START_TIME, window_samples
+from backupsync_client.simulate.straggler_rules import EPOCH, START_TIME, LossMetrics, window_samples
 
 TICK_SECONDS: Final = 5.0
 """The interval at which the cluster and the operator act, which stands for their latency."""
