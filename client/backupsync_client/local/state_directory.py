@@ -22,8 +22,7 @@ from pydantic import ValidationError
 from backupsync.checkpoints.layout import CheckpointKey, complete_checkpoints
 from backupsync.checkpoints.object_store import ObjectStore
 from backupsync.errors import BackupSyncError
-from backupsync.planner.lifecycle.types import JobCondition
-from backupsync.planner.lifecycle.types.status import JobStatus
+from backupsync.planner.lifecycle.types.status import JobCondition, JobStatus
 from backupsync.planner.lifecycle.types.stored_status import flatten_aggregator, upgrade_status
 from backupsync.planner.stragglers.types import WorkerHealth
 from backupsync.runtime.atomic_files import write_atomically
