@@ -288,7 +288,7 @@ class ShardedJob:
 
             def evaluate(copy: nn.Module) -> dict[str, float]:
                 self.network.pause()
-                return {"loss": self.program.evaluate(copy, loop._seen_iteration)}
+                return {"loss": self.program.evaluate(copy, loop._newest_seen_iteration)}
 
             loop = WorkerLoop(launch, spec, member, flat, Evaluator(flat, evaluate, spec), None)
             steps = StepRunner(spec, member, flat, loop, LoggedValues(member.notice, metrics.logged))
