@@ -125,7 +125,7 @@ def _shorten_cause(message: str, longest: int) -> str:
     if len(line) <= longest:
         return line
     first, *rest = line.split("; ")
-    for omitted in range(1, len(rest)):
+    for omitted in range(1, len(rest) + 1):
         shortened = "; ".join([first, "…", *rest[omitted:]])
         if len(shortened) <= longest:
             return shortened

@@ -245,3 +245,10 @@ def test_every_reason_has_a_remedy_in_plain_text(group, kind, status):
     for entry in group.entries:
         next_step = answer((kind, status, entry.reason, "details"))[2]
         assert not any(text in next_step for text in ("](", "NAME", "backupsync events")), entry.reason
+
+
+def test_a_long_cause_keeps_its_facts_and_leaves_out_its_remedy():
+    fact = f"errors have cost 9 examples (latest cause: {'a long path ' * 12})"
+    _, why, _ = answer(("Failed", "True", "TooMuchLeftOut", f"{fact}; {'repair the data ' * 8}"))
+    assert fact in why
+    assert "repair" not in why
