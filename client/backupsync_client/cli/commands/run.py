@@ -107,7 +107,10 @@ _Debug = Annotated[
     ),
 ]
 _Local = Annotated[
-    bool, typer.Option("--local", help="Run the job as processes on this machine. This is the default.")
+    bool,
+    typer.Option(
+        "--local", help="Run the job as processes on this machine. This is the default.", show_default=False
+    ),
 ]
 _Context = Annotated[
     str | None,
