@@ -27,7 +27,7 @@ def worker(resources=ONE_GPU, **pod_spec):
         (worker({}), {}, False),
         (worker({}), {"resources": ONE_GPU}, True),
         (worker({"claims": [{"name": "gpu"}]}), {}, True),
-        (worker({"limits": {"nvidia.com/gpu": "one"}}), {}, False),
+        (worker({"limits": {"nvidia.com/gpu": "0"}}), {}, False),
         (worker(topologySpreadConstraints=[]), {}, False),
         (worker(topologySpreadConstraints=[SPREAD]), {}, False),
         (worker(affinity={"nodeAffinity": {}}), {}, False),
