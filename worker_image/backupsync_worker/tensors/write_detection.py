@@ -108,7 +108,7 @@ class WriteDetector:
         self._owners = {}
         sample_bytes = max(_MIN_SAMPLE_BYTES, _TOTAL_SAMPLE_BYTES // max(len(self._tensors), 1))
         for name, tensor in zip(self._names, self._tensors, strict=True):
-            count = _SAMPLE_RANGES if tensor.is_cpu else 1
+            count = _SAMPLE_RANGES if _on_cpu(tensor) else 1
             views = [
                 _view(tensor, *byte_range)
                 for byte_range in _sample_ranges(_dense_bytes(tensor), sample_bytes, count)
@@ -131,6 +131,10 @@ def _dense_bytes(tensor: Tensor) -> int:
     return tensor.nbytes if last + 1 == tensor.numel() else min(tensor.itemsize, tensor.nbytes)
 
 
+def _on_cpu(tensor: Tensor) -> bool:
+    return tensor.is_cpu
+
+
 def _sample_ranges(size: int, sample_bytes: int, count: int) -> Iterator[tuple[int, int]]:
     if size <= sample_bytes:
         if size:
@@ -143,7 +147,7 @@ def _sample_ranges(size: int, sample_bytes: int, count: int) -> Iterator[tuple[i
 
 
 def _view(tensor: Tensor, begin: int, end: int) -> memoryview | Tensor:
-    if tensor.is_cpu:
+    if _on_cpu(tensor):
         # torch reads six times slower, and a NumPy view would prevent resizing.
         return memoryview((ctypes.c_char * (end - begin)).from_address(tensor.data_ptr() + begin)).cast("B")
     dense = tensor.detach().as_strided((-(-end // tensor.itemsize),), (1,))
