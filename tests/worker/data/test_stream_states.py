@@ -76,6 +76,30 @@ class Permuted(Rows):
         return torch.randperm(LENGTH).tolist()
 
 
+class ShufflesFiles(Rows):
+    def order(self):
+        size = LENGTH // 4
+        return [file * size + row for file in random.sample(range(4), 4) for row in range(size)]
+
+
+class SavesItsBuffer(Rows):
+    def __init__(self):
+        self.buffer = list(range(1000, 3000))
+
+    def example(self, row):
+        place = random.randrange(len(self.buffer))
+        self.buffer[place], row = row, self.buffer[place]
+        return row
+
+    def state_dict(self):
+        return {"position": self.position, "buffer": list(self.buffer)}
+
+
+class Filters(Rows):
+    def __iter__(self):
+        return (row for row in super().__iter__() if random.random() < 0.5)
+
+
 class Augmented(Rows):
     def example(self, row):
         return 1000 * row + random.randrange(1000)
@@ -202,6 +226,26 @@ def test_a_new_worker_continues_near_its_ticket_in_the_same_order(stream, ticket
     assert second.read(ticket) == expected[ticket:]
     assert len(READ) <= (100 - ticket + 12) * BATCH
     assert second.warnings == first.warnings == []
+
+
+@pytest.mark.parametrize("stream", [ShufflesFiles, Filters, SavesItsBuffer])
+def test_a_stream_that_draws_its_files_or_its_examples_is_restored_exactly_at_any_place(stream):
+    first = Worker(stream(), passes=1)
+    expected = first.read(0)
+    for ticket in range(5, len(expected), 4):
+        second = Worker(stream(), passes=1).after(first, ticket)
+        assert (second.read(ticket), second.warnings) == (expected[ticket:], [])
+
+
+def test_a_data_shard_that_restores_inexactly_keeps_the_order_of_its_files():
+    class Inexact(ShufflesFiles, ForgetsItsGenerator):
+        def shard(self, rank, total):
+            return Inexact()
+
+    first = Worker(Inexact(), total=2, passes=1, reading="first")
+    expected = np.array(first.read(0)) // 1000
+    second = Worker(Inexact(), total=2, passes=1).in_shard(first.state_before(20), 20)
+    assert np.array_equal(np.array(second.read(0)) // 1000, expected[20:])
 
 
 @pytest.mark.parametrize(

@@ -75,11 +75,28 @@ def restore(
             stream = copy_of_stream(dataset)
             cursor = Cursor(stream, snapshot.batching, snapshot.epoch, snapshot.epoch_start, micro_batch_size)
             if _restore_and_compare(cursor, snapshot, attempt):
+                if attempt == attempts[0] and not drops_buffer:
+                    cursor = _in_order_of_pass(dataset, snapshot, cursor)
                 return cursor, not drops_buffer
     # The numbers after a stream's own seed may decide which examples it holds out.
     if must_be_exact or (snapshot.seeds_before and not drops_buffer):
         raise InexactRestoreError("the stream continues with other examples after load_state_dict()")
     return cursor, False
+
+
+def _in_order_of_pass(dataset: Any, snapshot: Snapshot, restored: Cursor) -> Cursor:
+    """Prefer a copy that has begun with the seed of its pass, if it passes the check with the same state.
+
+    A stream that shuffles its files with another seed may by chance have the checked file in its place.
+    """
+    with suppress(Exception):  # `restored` has passed the check
+        stream = copy_of_stream(dataset)
+        size = restored.micro_batch_size
+        cursor = Cursor(stream, snapshot.batching, snapshot.epoch, snapshot.epoch_start, size)
+        is_exact = _restore_and_compare(cursor, snapshot, _Attempt(snapshot.epoch_start))
+        if is_exact and cursor.restored_state == restored.restored_state:
+            return cursor
+    return restored
 
 
 def begin_next_pass(dataset: Any, cursor: Cursor) -> StreamExamples:
