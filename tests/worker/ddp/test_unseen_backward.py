@@ -97,6 +97,6 @@ def test_later_training_with_other_optimizers_is_counted_once(launch, then):
 
 
 def test_training_goes_on_if_observing_fails(launch):
-    breaks = "import backupsync_worker.ddp.measurement.without_ddp as ours; ours._Communication = None"
+    breaks = "import backupsync_worker.ddp.measurement.without_ddp as ours; ours.count_collectives = None"
     output = launch(loop(after_step=f"if number == 7: {breaks}") + OBSERVE + "fit()")
     assert mentions(output, "cannot see", "TypeError")
