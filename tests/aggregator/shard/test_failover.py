@@ -79,7 +79,7 @@ def test_a_replacement_is_filled_while_the_job_trains_and_has_the_same_bits():
         job.network.run_for(1)
         for index in range(3):
             one, other = (job.servers[job.shard(at % 3)].parts[index]._state for at in (index, index + 1))
-            torch.testing.assert_close(one._tensors(), other._tensors(), rtol=0, atol=0)
+            torch.testing.assert_close(one.tensors(), other.tensors(), rtol=0, atol=0)
 
 
 def test_a_shard_holds_only_one_snapshot_at_a_time():
