@@ -15,7 +15,7 @@ from backupsync.runtime.formatting import format_count
 from backupsync.spec import JobSpec, Mode
 from backupsync.spec.stragglers import StragglerRule, StragglerSpec
 from backupsync_client.cli.backend import CommandResult
-from backupsync_client.cli.commands.simulate import ClusterOptions, Seeds, SimulationOptions
+from backupsync_client.cli.commands.simulate_options import ClusterOptions, Seeds, SimulationOptions
 from backupsync_client.cli.output import print_message, print_result, show_progress
 from backupsync_client.cli.validation import read_job
 from backupsync_client.simulate import scenarios, tables
