@@ -20,8 +20,8 @@ def test_a_standby_is_ready_and_idle_and_continues_where_the_leader_stopped(run:
         standby = cluster.start(identity="b", lease_seconds=2.0)
 
         def ready() -> bool:
-            checks = standby.health.ready
-            return bool(checks) and standby.health.problems(checks) == []
+            checks = standby.http.ready
+            return bool(checks) and not any(check() for check in checks.values())
 
         await cluster.until("the standby is ready", ready)
         assert not standby.store.jobs
