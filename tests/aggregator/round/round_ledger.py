@@ -15,7 +15,14 @@ from backupsync_aggregator.round.effects import (
     Record,
     SendOutcome,
 )
-from backupsync_aggregator.round.events import BatchAbandoned, Committed, DesiredState, Event, MemberJoined
+from backupsync_aggregator.round.events import (
+    BatchAbandoned,
+    Committed,
+    DesiredState,
+    Event,
+    MemberJoined,
+    SplitChosen,
+)
 
 
 class Ledger:
@@ -31,7 +38,7 @@ class Ledger:
         self.required = {spec.aggregation.workers, desire.workers}
         """The allowed values of N; before training starts, the latest desired one."""
         self._desired = [desire.workers]
-        """The values of N that were desired during the running iteration, the latest last."""
+        """The values of N that were desired or chosen during the running iteration, the latest last."""
         self.open: dict[MemberId, AssignTicket] = {}
         """Assigned, and without an outcome so far."""
         self.assigned: Counter[int] = Counter()
@@ -56,7 +63,7 @@ class Ledger:
         if self.finished:
             assert all(isinstance(e, Dismiss) for e in effects), "only Dismiss may follow Finish"
             return
-        if isinstance(event, DesiredState):
+        if isinstance(event, DesiredState | SplitChosen):
             self._desired.append(event.workers)
         if isinstance(event, DesiredState) and not self.began:
             self.required = {event.workers}
