@@ -250,9 +250,7 @@ class TraceFile:
         """Update the trace's size limit from the free space; return a new compaction if near it, or None."""
         earlier_size = _size(self._earlier)
         size = writer.tell() + earlier_size
-        self.allowed = min(
-            self._limit, _share_of(shutil.disk_usage(self.path.parent).free + size - self.reserved)
-        )
+        self.allowed = min(self._limit, _share_of(_free(self.path) + size - self.reserved))
         trigger_size = max(self.allowed * _TRIGGER_PERCENT // 100, self._min_size)
         self._trigger_size = trigger_size - earlier_size
         return Compaction([*self._earlier, self.path], trigger_size // 2) if size > trigger_size else None
@@ -314,3 +312,7 @@ def _size(paths: Iterable[Path]) -> int:
 
 def _share_of(space: int) -> int:
     return max(space // _SPACE_DIVISOR, MIN_TRACE_BYTES)
+
+
+def _free(path: Path) -> int:
+    return shutil.disk_usage(path.parent).free
