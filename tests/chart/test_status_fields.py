@@ -24,10 +24,10 @@ DECLARATIONS = {
 
 def test_one_declaration_is_enough_for_a_job_metric_and_a_worker_metric(tmp_path):
     package = shutil.copytree(Path(backupsync.__file__).parent, tmp_path / "backupsync")
-    source = (package / "status_fields.py").read_text()
+    source = (package / "protocol" / "status_fields.py").read_text()
     for line, declaration in DECLARATIONS.items():
         source = source.replace(line, declaration + line)
-    (package / "status_fields.py").write_text(source)
+    (package / "protocol" / "status_fields.py").write_text(source)
 
     command = [sys.executable, "-P", str(PIPELINE), str(CRD_SCRIPT)]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path])}
