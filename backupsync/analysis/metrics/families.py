@@ -163,11 +163,15 @@ def hang_families(hang: Hang | None, members: Sequence[MemberStatus]) -> Iterato
 def placement_families(placement: Placement) -> Iterator[Metric]:
     """Yield the info metrics with the node of each DDP worker, and of each rank that holds up a hung job."""
     for name, nodes, text in (
-        ("worker_info", placement.workers, "each worker of a DDP job"),
-        ("missing_rank_info", placement.missing_ranks, "each rank in `backupsync_ddp_hang_seconds`"),
+        ("backupsync_ddp_worker_info", placement.workers, "each worker of a DDP job"),
+        (
+            "backupsync_ddp_missing_rank_info",
+            placement.missing_ranks,
+            "each rank in `backupsync_ddp_hang_seconds`",
+        ),
     ):
         family = GaugeMetricFamily(
-            f"backupsync_ddp_{name}",
+            name,
             f"Always 1; the node of {text}, if known.",
             labels=("rank", "rank_node"),
         )
