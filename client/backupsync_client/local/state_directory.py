@@ -5,7 +5,6 @@ key, lock, events.jsonl, explanation.json, verdicts.json, logs/, ports/, trace.j
 checkpoints/.
 """
 
-import fcntl
 import os
 import secrets
 import shlex
@@ -33,6 +32,9 @@ from backupsync.spec.retired import is_retired
 from backupsync.spec.store_urls import is_store_url
 from backupsync_client.local.files import JobLock, state_directory_error, tail
 from backupsync_client.retired_jobs import refusal
+
+with suppress(ImportError):  # the command line also imports this module on Windows
+    import fcntl
 
 T = TypeVar("T")
 
