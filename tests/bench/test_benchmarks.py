@@ -86,7 +86,7 @@ def test_each_iteration_is_compared_with_its_own_injected_step_times(bench):
         *(interleaving.Timing("ours", 9.0, 1.5, n) for n in (4, 7)),
     ]
     trial, iterations = tail.measured(timings, profile, {"DDP": 10, "ours": 20})
-    assert iterations["ideal"] == [tail.ideal_seconds(profile, [n], range(8), 6)[0] for n in (4, 7)]
+    assert iterations["ideal"] == [tail.ideal_seconds(profile, [n], 6)[0] for n in (4, 7)]
     iteration, example, loss, *_ = (row.median for row in tail.rows([trial], "Gumbel tail alone"))
     assert (iteration, example, loss) == pytest.approx((0.5, 0.5 * 8 / 6, 1.0))
 

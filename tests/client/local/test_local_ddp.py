@@ -260,7 +260,7 @@ def test_a_failure_names_the_rank_that_caused_it(job):
     assert "hello from rank 0" in job.output
     assert "hello from rank 1" not in job.output
     assert "hello from rank 1" in job.home.worker_log(1, 1, 0).read_text()
-    assert local_backend.delete(job.home, checkpoints=False) is None
+    assert local_backend._delete(job.home, checkpoints=False) is None
     assert not job.home.path.exists()
 
 
