@@ -30,6 +30,7 @@ from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.streams import stream_cache, stream_reader, stream_snapshots
 from backupsync_worker.data.streams.state_encoding import decode_state, encode_state
 from backupsync_worker.data.streams.stream_snapshots import Snapshot
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 BATCH = 16
 LENGTH = 50 * BATCH
@@ -235,6 +236,25 @@ def test_a_stream_that_draws_its_files_or_its_examples_is_restored_exactly_at_an
     for ticket in range(5, len(expected), 4):
         second = Worker(stream(), passes=1).after(first, ticket)
         assert (second.read(ticket), second.warnings) == (expected[ticket:], [])
+
+
+@pytest.mark.parametrize(
+    "generator",
+    [lambda: np.random, lambda: random.Random(), random.SystemRandom],
+    ids=["global", "new", "system"],
+)
+def test_a_stream_that_draws_both_its_files_and_its_examples_keeps_the_order_of_its_files(generator):
+    class Both(Filters):
+        def order(self):
+            files = [range(start, start + 500) for start in range(0, 2000, 500)]
+            generator().shuffle(files)
+            return [row for file in files for row in file]
+
+    with KEPT_GENERATORS.enabling():
+        first = Worker(Both(), passes=1)
+        expected = first.read(0)
+        for ticket in range(5, len(expected) - 15, 2):
+            assert Worker(Both(), passes=1).after(first, ticket).read(ticket) == expected[ticket:]
 
 
 def test_a_data_shard_that_restores_inexactly_keeps_the_order_of_its_files():

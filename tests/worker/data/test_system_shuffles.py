@@ -12,6 +12,7 @@ from backupsync.protocol.wire.messages import StreamStart
 from backupsync_worker.data.streams import stream_cursor
 from backupsync_worker.data.streams.stream_cursor import Cursor, StreamBatching
 from backupsync_worker.data.streams.system_shuffles import seeded_system_shuffles
+from backupsync_worker.tensors.seeding import seed_everything
 
 from .test_stream_states import Worker
 
@@ -62,7 +63,7 @@ def test_the_order_follows_from_the_seed_and_differs_between_passes(order):
 
 
 def test_two_shuffles_for_one_mini_batch_differ():
-    with seeded_system_shuffles(0, 0):
+    with seeded_system_shuffles():
         assert sampled() != sampled()
 
 
@@ -73,15 +74,17 @@ def test_data_shards_and_code_outside_a_read_keep_the_entropy():
 
 @pytest.mark.parametrize("draw", [secrets.token_bytes, sampled_in_another_thread, sampled_by_a_library])
 def test_other_draws_keep_the_entropy(draw):
-    with seeded_system_shuffles(0, 0):
+    seed_everything(0)
+    with seeded_system_shuffles():
         first = draw()
-    with seeded_system_shuffles(0, 0):
+    seed_everything(0)
+    with seeded_system_shuffles():
         assert draw() != first
 
 
 def test_a_checkpoint_with_an_unseeded_order_resumes(monkeypatch):
     with monkeypatch.context() as before:
-        before.setattr(stream_cursor, "seeded_system_shuffles", lambda *_: nullcontext())
+        before.setattr(stream_cursor, "seeded_system_shuffles", nullcontext)
         stopped = Worker(Ordered(sampled), reading="first")
         stopped.read(0)
     start = [message for message in stopped.sent if isinstance(message, StreamStart)][-1]

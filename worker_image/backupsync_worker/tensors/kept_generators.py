@@ -126,9 +126,13 @@ class KeptGenerators:
         self.seeded.move_back()
         self.seeded = SeededGenerators()
 
+    def unseeded(self) -> list[Any]:
+        """Return the generators that the program has created without a seed."""
+        return list(self._generators.values())
+
     def reseeded(self) -> list[Any]:
         """Return the generators that the job seeds, which a copy of a dataset must share."""
-        return [*self._generators.values(), *global_generators()]
+        return [*self.unseeded(), *global_generators()]
 
     def forget_seeded(self) -> None:
         """Stop reseeding the registered generators that the program has since given a seed of its own."""
@@ -224,6 +228,11 @@ class KeptGenerators:
         self.digest = digest
         self.seed_existing(digest)
 
+    def next_seed(self) -> bytes:
+        """Return the seed of a new generator, which follows from the last call of `seed`."""
+        self.digest = hashlib.sha256(self.digest).digest()
+        return self.digest
+
     def move_seeded_for_step(self, digest: bytes) -> None:
         """Give the seeded generators the numbers of one mini-batch's computation, until the next `seed`.
 
@@ -266,8 +275,7 @@ class KeptGenerators:
         vars(generator)[_PYTHON_SEED] = None if isinstance(a, Entropy) else a
         creator = _creator_of_generator()
         if creator is not None and a is None and not is_library(creator.f_globals):
-            self.digest = hashlib.sha256(self.digest).digest()
-            a = self.digest
+            a = self.next_seed()
         elif creator is not None and self.library_seed is not None:
             a = self.library_seed(creator) or a
         seed(generator, a, version)

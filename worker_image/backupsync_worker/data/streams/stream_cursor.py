@@ -107,12 +107,11 @@ class Cursor:
 
     @contextmanager
     def _reading(self, seeded_as: int, *, ignores_seeds: bool = False) -> Iterator[None]:
-        shuffles = seeded_system_shuffles(self.batching.seed, seeded_as)
         with (
             self.seeds.reading(partial(self._seed, seeded_as), ignores_seeds=ignores_seeds),
             self._webdataset.reading(),
             self._threads.reading(),
-            shuffles if self.seeds_system_shuffles else nullcontext(),
+            seeded_system_shuffles() if self.seeds_system_shuffles else nullcontext(),
         ):
             yield
 

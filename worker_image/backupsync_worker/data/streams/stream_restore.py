@@ -70,33 +70,27 @@ def restore(
         attempts.append(_Attempt(snapshot.epoch_start))
     if snapshot.seeds_before and not drops_buffer:
         attempts.append(_Attempt(snapshot.number, ignores_seeds=True))
+    checked_state = None
     for attempt in attempts:
         with _errors_of_stream():
             stream = copy_of_stream(dataset)
             cursor = Cursor(stream, snapshot.batching, snapshot.epoch, snapshot.epoch_start, micro_batch_size)
-            if _restore_and_compare(cursor, snapshot, attempt):
-                if attempt == attempts[0] and not drops_buffer:
-                    cursor = _in_order_of_pass(dataset, snapshot, cursor)
-                return cursor, not drops_buffer
+            draws = _restore(cursor, snapshot, attempt)
+            if not _continues_as_before(cursor, snapshot):
+                continue
+        if attempt.seeded_as == snapshot.number:
+            # With more draws it may have shuffled its files, and have the checked one in its place by chance.
+            is_exact = snapshot.draws in (draws, b"")
+        else:
+            # With other draws for its examples it may have filled a buffer with others.
+            is_exact = checked_state in (cursor.restored_state, None)
+        if is_exact:
+            return cursor, not drops_buffer
+        checked_state = cursor.restored_state
     # The numbers after a stream's own seed may decide which examples it holds out.
     if must_be_exact or (snapshot.seeds_before and not drops_buffer):
         raise InexactRestoreError("the stream continues with other examples after load_state_dict()")
     return cursor, False
-
-
-def _in_order_of_pass(dataset: Any, snapshot: Snapshot, restored: Cursor) -> Cursor:
-    """Prefer a copy that has begun with the seed of its pass, if it passes the check with the same state.
-
-    A stream that shuffles its files with another seed may by chance have the checked file in its place.
-    """
-    with suppress(Exception):  # `restored` has passed the check
-        stream = copy_of_stream(dataset)
-        size = restored.micro_batch_size
-        cursor = Cursor(stream, snapshot.batching, snapshot.epoch, snapshot.epoch_start, size)
-        is_exact = _restore_and_compare(cursor, snapshot, _Attempt(snapshot.epoch_start))
-        if is_exact and cursor.restored_state == restored.restored_state:
-            return cursor
-    return restored
 
 
 def begin_next_pass(dataset: Any, cursor: Cursor) -> StreamExamples:
@@ -136,21 +130,26 @@ def starts_where_it_stopped(dataset: Any) -> bool:
     return has_state(dataset) and not hasattr(dataset, "_ex_iterable")
 
 
-def _restore_and_compare(cursor: Cursor, snapshot: Snapshot, attempt: _Attempt) -> bool:
+def _restore(cursor: Cursor, snapshot: Snapshot, attempt: _Attempt) -> bytes:
+    """Load the snapshot and read one mini-batch. Returns the `hash_of_draws` after it."""
     if snapshot.seeds_before:
         cursor.seeds.states = decode_state(snapshot.seeds_before)
     state = decode_state(snapshot.state)
     examples = cursor.read_from(
         state, snapshot.number, attempt.seeded_as, ignores_seeds=attempt.ignores_seeds
     )
+    draws = cursor.seeds.hash_of_draws()
     if snapshot.seeds_after and examples:
         cursor.seeds.states = decode_state(snapshot.seeds_after)
     cursor.restored_state = encode_state(cursor.state_dict())
     cursor.read_seconds = snapshot.read_seconds
+    return draws
+
+
+def _continues_as_before(cursor: Cursor, snapshot: Snapshot) -> bool:
     digest = hashlib.sha256()
-    while examples and cursor.number < snapshot.end:
-        examples = cursor.read()
-        digest.update(example_bytes(examples))
+    while cursor.is_in_pass and cursor.number < snapshot.end:
+        digest.update(example_bytes(cursor.read()))
     return digest.digest() == snapshot.digest
 
 

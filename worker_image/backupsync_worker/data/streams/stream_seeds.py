@@ -21,6 +21,8 @@ import numpy as np
 import torch
 
 from backupsync.runtime.patches import Patch
+from backupsync_worker.tensors.generator_states import state_digest
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 
 RandomStates = dict[str, Any]  # by the name of their module
 
@@ -136,6 +138,13 @@ class StreamSeeds:
             if torch.initial_seed() != torch_seed:
                 seeded.add(_TORCH)
             self.states = {name: _GET_STATE[name]() for name in sorted(seeded.union(self.states))}
+
+    def hash_of_draws(self) -> bytes:
+        """Hash how far the last read has advanced the generators that the job seeds, and any new ones."""
+        by_name = {_PYTHON: _PYTHON_GENERATOR, _NUMPY: _NUMPY_GENERATOR, _TORCH: torch.default_generator}
+        generators = [generator for name, generator in by_name.items() if name not in self.states]
+        digests = sorted(map(state_digest, generators + KEPT_GENERATORS.unseeded()))
+        return hashlib.sha256(b"".join(digests) + KEPT_GENERATORS.digest).digest()
 
 
 @contextmanager

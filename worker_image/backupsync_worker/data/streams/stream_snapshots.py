@@ -47,6 +47,8 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     """The encoded states of the global generators that the stream has seeded, before `number` is read."""
     seeds_after: bytes = b""
     """Their states after mini-batch `number` was read; empty if the stream has seeded none."""
+    draws: bytes = b""
+    """The `hash_of_draws` after mini-batch `number` was read; empty in an older checkpoint."""
 
 
 def has_state(dataset: Any) -> bool:
@@ -89,7 +91,8 @@ class SnapshotTaker:
         if pending is None:
             return None
         if examples and cursor.number == pending.number + 1:
-            self._pending = structs.replace(pending, seeds_after=_seeds_of(cursor))
+            draws = cursor.seeds.hash_of_draws()
+            self._pending = structs.replace(pending, seeds_after=_seeds_of(cursor), draws=draws)
         elif examples:
             self._add(examples)
         if examples and not self._has_hashed_enough():

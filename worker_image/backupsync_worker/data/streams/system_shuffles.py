@@ -9,24 +9,22 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import count
 from typing import Any
 
 from backupsync.runtime.patches import Function, Patch
+from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
 from backupsync_worker.tensors.references import is_library
-from backupsync_worker.tensors.seeding import stream_seed
 
 
 @contextmanager
-def seeded_system_shuffles(seed: int, number: int) -> Iterator[None]:
-    """Within the block, this thread's shuffles follow from `seed` and the `number` of the mini-batch."""
+def seeded_system_shuffles() -> Iterator[None]:
+    """Within the block, this thread's shuffles are seeded like a new `random.Random()`."""
     reader = threading.get_ident()
-    calls = count()
 
     def seeded(method: Function) -> Function:
         def call(generator: random.Random, *arguments: Any, **keywords: Any) -> Any:
             if threading.get_ident() == reader and not is_library(sys._getframe(1).f_globals):
-                generator = random.Random(stream_seed(seed, "shuffle", number, next(calls)))
+                generator = random.Random(KEPT_GENERATORS.next_seed())
             return method(generator, *arguments, **keywords)
 
         return call
