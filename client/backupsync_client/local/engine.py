@@ -203,7 +203,7 @@ class Engine:
             return replica
         # The message has no room for the workers and the shards' parts.
         final = structs.replace(final, members=progress.members, parts=progress.parts)
-        return structs.replace(replica, final=final)
+        return structs.replace(replica, final_status=final)
 
     def _switch_logs(self) -> None:
         """Give each start of a DDP worker's ranks its own log, also if they restart inside their process."""

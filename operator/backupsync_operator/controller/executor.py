@@ -152,7 +152,7 @@ class Executor:
         if memory.active and memory.aggregator.attempt:
             await self._children.prepare(record, context)
             await self._policies.sync(record, context)
-            replicas = record.view.replicas if record.view is not None else ()
+            replicas = record.status_inputs.replicas if record.status_inputs is not None else ()
             if any(r.phase == "Pending" and r.reason in ("", reasons.FAILED_MOUNT) for r in replicas):
                 await self._children.ensure_secret(record, context, pending=True)
         else:

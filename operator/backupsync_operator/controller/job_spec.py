@@ -112,7 +112,7 @@ def resolve_shards(job: BackupSyncJob, record: JobRecord) -> BackupSyncJob:
         return job
     if record.memory.start_time is not None and record.memory.phase != "Suspended":
         # The status lists the shards before any pod is created.
-        return with_shards(job, len(record.base.get("shards") or ()))
+        return with_shards(job, len(record.status.get("shards") or ()))
     is_port_taken = aggregation.wire.port == SHARD_CONTROL_PORT
     return with_shards(job, 1 if is_port_taken else auto_shard_count(job.spec))
 
@@ -156,7 +156,7 @@ async def start_record(
 ) -> StartRecord:
     """Return the images and defaults that the status must hold before a pod starts; `job` is as written."""
     memory = record.memory
-    stored = StartRecord.of(record.base)
+    stored = StartRecord.of(record.status)
     is_new = memory.start_time is None
     resumes = memory.phase == "Suspended" and not job.spec.run_policy.suspend
     if is_new or (resumes and not _keeps_own_image(job, stored.images)):

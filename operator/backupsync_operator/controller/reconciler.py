@@ -300,7 +300,7 @@ class Reconciler:
         self.progress.drop(record.key)  # its next write would mark the job as accepted again
         if await self._writer.refuse(record, generation, reasons.INVALID_SPEC, message):
             self._events.emit(record.key, record.uid, "Warning", reasons.INVALID_SPEC, message)
-        self._metrics.state(record.key, str(record.base["state"]))
+        self._metrics.state(record.key, str(record.status["state"]))
         self._metrics.each_job.refused(record.key, reasons.INVALID_SPEC)
 
     def _note_edit(
@@ -308,7 +308,7 @@ class Reconciler:
     ) -> None:
         """Reset the job's backoffs and warn about its spec, once for each `metadata.generation`."""
         record.set_generation(generation)  # after an edit, rejected objects may be accepted
-        if record.base.get("observedGeneration") != generation:  # not again at every start of the operator
+        if record.status.get("observedGeneration") != generation:  # not again at every start of the operator
             for warning in (*template_warnings(job), *about_claims):
                 self._events.emit(record.key, record.uid, "Warning", warning.reason, warning.message)
         if job.spec.stragglers.annotate_nodes and not self._settings.may_annotate_nodes:
@@ -364,7 +364,7 @@ class Reconciler:
         """Write the status if something important has changed; the rest waits for a progress update."""
         planned = decision.plan
         memory = planned.status
-        view = StatusInputs(
+        inputs = StatusInputs(
             job=decision.context.job,
             generation=record.generation,
             replicas=observed.replicas,
@@ -380,10 +380,10 @@ class Reconciler:
             record.secret_at = None  # the Secret may have another name now
         must_write = record.needs_write(memory, record.generation)
         if must_write:
-            await self._writer.write(record, memory, view)
+            await self._writer.write(record, memory, inputs)
             self.progress.written(record.key, loop_time())
         record.memory = memory
-        record.view = view
+        record.status_inputs = inputs
         if not must_write and is_idle(memory, observed):  # an idle job gets no periodic updates
             await self._writer.write_progress(record)
 

@@ -111,7 +111,7 @@ def _classify(base: Replica, container: Part, status: Part) -> Replica:
         return structs.replace(base, broken_sidecars=tuple(map(str, broken)))
     reason, message, blocker = _normalize_reason(_why_pending(base, status))
     return structs.replace(
-        base, phase="Pending", ready=None, reason=reason, message=message, container=blocker
+        base, phase="Pending", ready=None, reason=reason, message=message, init_container=blocker
     )
 
 
@@ -154,7 +154,7 @@ def _exited(base: Replica, ended: Part, status: Part) -> Replica:
         message=text,
         disruption=disruption,
         ready=None,
-        final=final,
+        final_status=final,
     )
 
 
@@ -200,7 +200,7 @@ def _init_failed(gone: Replica, container: str, ended: Part) -> Replica:
         kind = ExitKind.OUT_OF_MEMORY
         detail = f"{reason}: {detail}"
     return structs.replace(
-        gone, exit=kind, reason=reason, message=f"{container}: {detail}", container=container
+        gone, exit=kind, reason=reason, message=f"{container}: {detail}", init_container=container
     )
 
 

@@ -78,20 +78,20 @@ def memory_of(status: Mapping[str, Any] | None) -> JobStatus:
 
 
 def status_of(
-    memory: JobStatus, view: StatusInputs, old: Mapping[str, Any] | None, now: float
+    memory: JobStatus, inputs: StatusInputs, old: Mapping[str, Any] | None, now: float
 ) -> dict[str, Any]:
     """Build a job's complete new `status`, without unset fields; `old` is its current one."""
     observation = job_status.JobObservation(
-        view.job, view.generation, view.replicas, view.aggregator_ready, view.verdicts
+        inputs.job, inputs.generation, inputs.replicas, inputs.aggregator_ready, inputs.verdicts
     )
     fields = job_status.observed_status(memory, observation, (old or {}).get("state") or "Running", now) | {
-        "replicas": _effective_workers(memory, view.job),
-        "selector": names.role_selector(view.job.metadata.name, "worker"),
-        "remarks": _remarks(memory, view, old) or None,
-        "images": {role: image for role, image in vars(view.images).items() if image},
-        "defaults": None if view.defaults is None else dict(view.defaults),
-        "operatorVersion": view.operator_version,
-        "decisions": decisions_of(old, view.explanation, now),
+        "replicas": _effective_workers(memory, inputs.job),
+        "selector": names.role_selector(inputs.job.metadata.name, "worker"),
+        "remarks": _remarks(memory, inputs, old) or None,
+        "images": {role: image for role, image in vars(inputs.images).items() if image},
+        "defaults": None if inputs.defaults is None else dict(inputs.defaults),
+        "operatorVersion": inputs.operator_version,
+        "decisions": decisions_of(old, inputs.explanation, now),
         "message": _message(memory),
         "memory": dump_state(memory),
     }
@@ -155,14 +155,14 @@ def _describe_slow_workers(memory: JobStatus) -> str:
     return f"{name_workers(ranks)} {'is' if len(ranks) == 1 else 'are'} slow"
 
 
-def _remarks(memory: JobStatus, view: StatusInputs, old: Mapping[str, Any] | None) -> list[dict[str, Any]]:
+def _remarks(memory: JobStatus, inputs: StatusInputs, old: Mapping[str, Any] | None) -> list[dict[str, Any]]:
     """Return the warnings of the planner, the templates and the aggregator, from `old` if that is silent."""
     own = [
         {"reason": r.reason, "message": truncate_middle(r.message, MAX_TEXT_LENGTH)} for r in memory.remarks
     ]
-    remarks = (*template_warnings(view.job), *(view.remarks or ()))
+    remarks = (*template_warnings(inputs.job), *(inputs.remarks or ()))
     others = [{"reason": r.reason, "message": r.message[:MAX_TEXT_LENGTH]} for r in remarks]
-    if view.remarks is None:
+    if inputs.remarks is None:
         others += [r for r in (old or {}).get("remarks") or () if r.get("reason") not in TEMPLATE_REASONS]
     return [*own, *(entry for entry in others[:MAX_REMARKS] if entry not in own)][:MAX_REMARKS]
 

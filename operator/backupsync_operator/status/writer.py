@@ -66,15 +66,15 @@ class JobRecord:
         self.key = key
         self.uid: str = resource["metadata"]["uid"]
         self.version: str = resource["metadata"]["resourceVersion"]
-        self.base: Object = resource.get("status") or {}
+        self.status: Object = resource.get("status") or {}
         """The whole `status` as last written, against which the next merge patch is computed."""
-        self.start = StartRecord.of(self.base)
+        self.start = StartRecord.of(self.status)
         """The images and defaults from which the current reconcile renders pods."""
-        self.written: JobStatus = memory_of(self.base)
-        """The `memory` in `base`."""
+        self.written: JobStatus = memory_of(self.status)
+        """The `memory` in `status`."""
         self.memory: JobStatus = self.written
         """It may be ahead of `written`, but only in details that a restarted operator could observe again."""
-        self.view: StatusInputs | None = None
+        self.status_inputs: StatusInputs | None = None
         """The last reconcile's other inputs to the status, which progress updates use again."""
         self.last_answer: AggregatorStatus | None = None
         """The latest status of any of the job's aggregators, which is kept after its poller has ended."""
@@ -92,7 +92,7 @@ class JobRecord:
         self.backoff = CreationBackoff()
         self.surge_backoff = CreationBackoff()
         """The backoff of surge pods is separate, so that it delays no other pod."""
-        self.awaits_first_try = self.base.get("observedGeneration") == generation_of(resource)
+        self.awaits_first_try = self.status.get("observedGeneration") == generation_of(resource)
         """Whether this process took over a reconciled job and has tried to create nothing yet, so that it
         cannot know whether the API server still rejects its objects.
         """
@@ -127,7 +127,7 @@ class JobRecord:
         if meta["uid"] != self.uid:
             return False
         if int(meta["resourceVersion"]) > int(self.version):
-            if memory_of(resource.get("status")) != memory_of(self.base):
+            if memory_of(resource.get("status")) != memory_of(self.status):
                 return False
             self.version = meta["resourceVersion"]
         return True
@@ -158,7 +158,7 @@ class JobRecord:
 
     def needs_write(self, memory: JobStatus, generation: int) -> bool:
         """Whether the status must be written before the plan with this `memory` is executed."""
-        if self.base.get("observedGeneration") != generation or StartRecord.of(self.base) != self.start:
+        if self.status.get("observedGeneration") != generation or StartRecord.of(self.status) != self.start:
             return True
         return must_persist(_essential(self.written), _essential(memory))
 
@@ -170,49 +170,49 @@ class StatusWriter:
         self._api = api
         self._clock = clock
 
-    async def write(self, record: JobRecord, memory: JobStatus, view: StatusInputs) -> bool:
+    async def write(self, record: JobRecord, memory: JobStatus, inputs: StatusInputs) -> bool:
         """Write a job's whole status and return whether it changed. Raises StatusConflict or ApiError."""
         async with record.lock:
-            return await self._write(record, memory, view)
+            return await self._write(record, memory, inputs)
 
     async def write_progress(self, record: JobRecord, reported: AggregatorStatus | None = None) -> bool:
         """Write the `reported` progress and any deferred changes, and return whether the status changed."""
         async with record.lock:  # read under the lock, because a plan may be being written
-            view = record.view
+            inputs = record.status_inputs
             memory = record.memory
-            if view is None:
+            if inputs is None:
                 return False
             if reported is not None:
                 memory = structs.replace(memory, progress=reported)
             written = record.written
             unchanged = memory.progress == written.progress and not must_persist(written, memory)
             if unchanged and memory.time.activity != "Restarting":  # otherwise `jobTime` grows
-                status = status_of(memory, view, record.base, self._clock())
-                if all(status.get(field) == record.base.get(field) for field in _POD_FIELDS):
+                status = status_of(memory, inputs, record.status, self._clock())
+                if all(status.get(field) == record.status.get(field) for field in _POD_FIELDS):
                     return False
-            return await self._write(record, memory, view)
+            return await self._write(record, memory, inputs)
 
     async def refuse(self, record: JobRecord, generation: int, reason: reasons.Reason, message: str) -> bool:
         """Write only the condition Accepted=False, and return whether the status changed."""
         async with record.lock:
-            old = record.base.get("conditions") or []
+            old = record.status.get("conditions") or []
             refusal = {
                 "observedGeneration": generation,
                 "conditions": rejected_conditions(old, reason, message, generation, self._clock()),
                 "message": one_line(message),
             }
-            return await self._patch(record, {"state": "Pending", **record.base, **refusal})
+            return await self._patch(record, {"state": "Pending", **record.status, **refusal})
 
-    async def _write(self, record: JobRecord, memory: JobStatus, view: StatusInputs) -> bool:
-        status = status_of(memory, view, record.base, self._clock())
-        if memory.progress == record.written.progress and "progress" in record.base:
-            status["progress"]["lastUpdateTime"] = record.base["progress"].get("lastUpdateTime")
+    async def _write(self, record: JobRecord, memory: JobStatus, inputs: StatusInputs) -> bool:
+        status = status_of(memory, inputs, record.status, self._clock())
+        if memory.progress == record.written.progress and "progress" in record.status:
+            status["progress"]["lastUpdateTime"] = record.status["progress"].get("lastUpdateTime")
         changed = await self._patch(record, status)
         record.written = memory
         return changed
 
     async def _patch(self, record: JobRecord, status: Object) -> bool:
-        patch = merge_patch(record.base, status)
+        patch = merge_patch(record.status, status)
         if patch is None:
             return False
         body: Object = {"metadata": {"resourceVersion": record.version}, "status": patch}
@@ -221,7 +221,7 @@ class StatusWriter:
         except (Conflict, NotFound) as error:
             raise StatusConflict(str(error)) from error
         record.version = response["metadata"]["resourceVersion"]
-        record.base = status
+        record.status = status
         return True
 
 

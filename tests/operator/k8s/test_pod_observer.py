@@ -381,7 +381,7 @@ def test_the_aggregators_final_status_is_read_from_its_termination_message():
     replica = replica_of(
         pod(terminated(0, message=encode_final_status(last)), id_=AGGREGATOR, phase="Succeeded")
     )
-    assert replica.final == last
+    assert replica.final_status == last
     assert replica.message == "400 iterations"
     assert replica.exit is ExitKind.SUCCEEDED
 
@@ -389,13 +389,13 @@ def test_the_aggregators_final_status_is_read_from_its_termination_message():
 @pytest.mark.parametrize("message", ["", "Traceback ...", "{", '{"job": 1}', "[1]", "null"])
 def test_other_termination_messages_of_an_aggregator_stay_plain_text(message):
     replica = replica_of(pod(terminated(1, message=message), id_=AGGREGATOR, phase="Failed"))
-    assert replica.final is None
+    assert replica.final_status is None
     assert replica.message == message.strip()
 
 
 def test_a_worker_has_no_final_status():
     last = encode_final_status(AggregatorStatus(job="digits", uid="u", epoch=3, phase="Succeeded"))
-    assert replica_of(pod(terminated(1, message=last), phase="Failed")).final is None
+    assert replica_of(pod(terminated(1, message=last), phase="Failed")).final_status is None
 
 
 # ---- sidecars, init containers and logs
@@ -468,5 +468,5 @@ CRASHED = {"restartCount": 2, "lastState": terminated(2, message="starting\nno c
 )
 def test_the_init_container_that_a_pod_waits_for_is_named(init, reason, message):
     replica = initializing({"name": "first", "state": terminated(0)}, {"name": "proxy", **init})
-    assert (replica.reason, replica.container) == (reason, "init container proxy")
+    assert (replica.reason, replica.init_container) == (reason, "init container proxy")
     assert message in replica.message

@@ -35,7 +35,7 @@ def test_a_progress_update_never_reverts_a_concurrent_transition() -> None:
         api = SlowApi()
         writer = StatusWriter(api, lambda: 1000.0)  # type: ignore[arg-type]
         record = JobRecord(Key("default", "digits"), {"metadata": {"uid": "u", "resourceVersion": "1"}})
-        record.memory, record.view = JobStatus(phase="Running"), view()
+        record.memory, record.status_inputs = JobStatus(phase="Running"), view()
         ended = JobStatus(phase="Succeeded")
 
         async def reconcile() -> None:
@@ -68,7 +68,7 @@ def test_the_time_remaining_costs_no_write_and_goes_when_the_job_stops(change: d
             job="digits", uid="u", epoch=running.aggregator.attempt, phase="Training", eta_seconds=12_000.0
         )
         running = structs.replace(running, progress=progress)
-        record.memory, record.view = running, view()
+        record.memory, record.status_inputs = running, view()
         await writer.write(record, running, view())
         assert api.status["progress"]["remaining"] == "3h20m"
         written_at = api.status["progress"]["lastUpdateTime"]

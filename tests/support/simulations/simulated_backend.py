@@ -264,7 +264,7 @@ class World:
             starts=old.starts,
             disruption=old.disruption,
             node=old.node,
-            final=self._last_status(id_, code),
+            final_status=self._last_status(id_, code),
         )
         self._gone(id_)
 

@@ -109,7 +109,7 @@ def _straggler_replacements(draft: PlanBuilder) -> set[ReplicaId]:
 def _pending_pod(draft: PlanBuilder, replica: Replica) -> PendingPod:
     if held := _describe_held_volume(draft, replica):
         return PendingPod(name_of(replica.id), reasons.CHECKPOINT_VOLUME_STUCK, held, replica.pod)
-    message = ": ".join(filter(None, (replica.container, without_preemption(replica.message))))
+    message = ": ".join(filter(None, (replica.init_container, without_preemption(replica.message))))
     template = getattr(getattr(draft.spec, replica.id.role), "template", None)
     if Fact.PORTS_TAKEN in replica.facts and value_at(template, "spec", "hostNetwork"):
         fits = "one shard" if replica.id.role == "shard" else "one worker and one aggregator"

@@ -59,7 +59,7 @@ def was_killed_for_memory(replica: Replica) -> bool:
     """Whether the kernel or the kubelet has ended the replica's own container for lack of memory."""
     if replica.exit is ExitKind.DISRUPTED:
         return Fact.MEMORY_PRESSURE in replica.facts
-    return replica.exit is ExitKind.OUT_OF_MEMORY and not replica.container
+    return replica.exit is ExitKind.OUT_OF_MEMORY and not replica.init_container
 
 
 def _reported_needs(draft: PlanBuilder) -> MemoryNeeds | None:

@@ -78,8 +78,8 @@ def on_node(node: str) -> str:
 def describe_exit(replica: Replica, memory_advice: str = SMALLER_BATCH) -> str:
     """Say why a replica has exited. `memory_advice` is the remedy for a worker that is out of memory."""
     text = replica.message.strip()[-MESSAGE_LIMIT:]
-    if replica.container:  # an init container failed, so advice about the program would mislead
-        return text if text.startswith(replica.container) else f"{replica.container}: {text}"
+    if replica.init_container:  # an init container failed, so advice about the program would mislead
+        return text if text.startswith(replica.init_container) else f"{replica.init_container}: {text}"
     if replica.exit is ExitKind.OUT_OF_MEMORY and out_of_memory_line(text):
         return f"{text}; {memory_remedy(replica, memory_advice)}"
     if replica.exit is ExitKind.OUT_OF_MEMORY:

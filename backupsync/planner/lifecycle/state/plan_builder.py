@@ -154,7 +154,7 @@ class PlanBuilder:
     def last_aggregator_status(self) -> AggregatorStatus | None:
         """The current aggregator's status, or its final one if it has exited; None if there is neither."""
         replica = self.replicas.get(self.aggregator_id)
-        final = None if replica is None or replica.phase != "Exited" else replica.final
+        final = None if replica is None or replica.phase != "Exited" else replica.final_status
         if final is not None and final.epoch == self.status.aggregator.attempt:
             return final
         return self.aggregator

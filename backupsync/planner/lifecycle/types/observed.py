@@ -58,12 +58,12 @@ class Replica(Struct, frozen=True, kw_only=True):
     """The key of the taint that announces that the replica's node will be removed; empty if there is none."""
     frozen: bool = False
     """Whether a signal, such as SIGSTOP, has kept a local process stopped for at least 30 seconds."""
-    final: AggregatorStatus | None = None
-    """The final status that an exited aggregator left behind."""
+    final_status: AggregatorStatus | None = None
+    """What an exited aggregator has left behind."""
     pod: str = ""
     created: float | None = None
-    container: str = ""
-    """The init container that blocks the pod or has failed, such as `init container fetch`."""
+    init_container: str = ""
+    """The one that blocks the pod or has failed, such as `init container fetch`."""
     broken_sidecars: tuple[str, ...] = ()
     """Sidecars that are not running while the main container is, each with a reason."""
     cpu_limit: str = ""

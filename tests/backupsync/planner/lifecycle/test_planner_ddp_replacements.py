@@ -90,7 +90,7 @@ def test_a_new_pod_that_prints_the_words_of_a_quota_gets_no_quota_blamed():
     output = "init container fetch: the download exceeded quota for this bucket"
     pod = world.replicas[_new_pod(world)]
     world.replicas[pod.id] = structs.replace(
-        pod, phase="Exited", exit=ExitKind.RETRYABLE, message=output, container="init container fetch"
+        pod, phase="Exited", exit=ExitKind.RETRYABLE, message=output, init_container="init container fetch"
     )
     world.reconcile()
     assert output in message(world, "SurgeCancelled")

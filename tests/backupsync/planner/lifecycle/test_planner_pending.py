@@ -365,7 +365,7 @@ def test_backup_workers_are_stopped_to_free_quota_for_the_aggregator(make_world)
 
 def test_a_slow_init_container_is_reported_with_its_log(make_world):
     world = pods(make_world, {("aggregator", 0): ("Initializing", "it is still running")})
-    named = {"pod": "digits-aggregator-1", "container": "init container fetch"}
+    named = {"pod": "digits-aggregator-1", "init_container": "init container fetch"}
     world.replicas[world.epoch] = structs.replace(world.replicas[world.epoch], **named)
     assert world.condition("Ready").reason == "AggregatorNotReady"
     world.now += SETTLING_SECONDS

@@ -16,7 +16,7 @@ def terminate(world):
     final = world.aggregator.status()
     id_ = world.epoch
     world.exit(id_, 0)
-    world.replicas[id_] = structs.replace(world.replicas[id_], final=final)
+    world.replicas[id_] = structs.replace(world.replicas[id_], final_status=final)
 
 
 def test_its_workers_stay_and_none_is_restarted(make_world, actions_of):

@@ -50,7 +50,7 @@ def report_hung_workers(draft: PlanBuilder) -> None:
 
 def _report_init_log(draft: PlanBuilder) -> None:
     """Report the log's end of an init container that never finished, as the log goes with its pod."""
-    stopped = [r for r in draft.observed.replicas if r.phase == "Exited" and r.stopping and r.container]
+    stopped = [r for r in draft.observed.replicas if r.phase == "Exited" and r.stopping and r.init_container]
     if stopped:
         replica = stopped[0]
         draft.update(pending_told=())
