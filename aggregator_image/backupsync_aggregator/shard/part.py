@@ -246,9 +246,8 @@ class PartServer:
         trim_memory()
         context = self._shard
         if isinstance(message, shard.Serve):
-            self.workers = WorkerServer(
-                context.listener, lambda: self._state.wire, context.key, message.nonce
-            )
+            state = self._state  # a reference to `self` would be a cycle, and keep a discarded state alive
+            self.workers = WorkerServer(context.listener, lambda: state.wire, context.key, message.nonce)
         else:
             link = context.connect(message.endpoint)
             self._filling = not self._state.filled
