@@ -106,7 +106,7 @@ def test_a_mini_batch_that_is_not_finite_counts_with_its_good_examples_and_a_res
     train(job, not_finite={10, 50})
     (finish,) = job.emitted.all(Finish)
     assert (finish.outcome, finish.reason, finish.trained) == ("Failed", "TooMuchLeftOut", False)
-    assert mentions(finish.message, "maxLeftOut = 0.01", "8 examples", "NaN", "raise maxLeftOut")
+    assert mentions(finish.message, "maxLeftOut = 0.01", "8 examples", "lose 4", "NaN", "raise maxLeftOut")
     assert (job.round.iteration, job.lost_examples.final, job.round.given_up.not_finite) == (11, 4, (12,))
 
 
