@@ -26,6 +26,10 @@ class HelpCommand(TyperCommand):
                 print_text(f"warning: {name} is given {times} times; only {last!r} is used", err=True)
         return super().parse_args(ctx, args)
 
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """Write a required argument as JOB, without typer's braces."""
+        return [piece.replace("{", "").replace("}", "") for piece in super().collect_usage_pieces(ctx)]
+
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the arguments, the command's own options, and then the other sections."""
         sections: Sections = {"Arguments": [], "Options": []}

@@ -115,6 +115,7 @@ def test_the_help_names_every_option(command):
     options = [name for parameter in offered.params for name in parameter.opts if name.startswith("-")]
     assert [name for name in options if name not in result.stdout] == []
     assert not re.search(r"<[a-z |]+>", result.stdout), "a Python type instead of a metavar"
+    assert "{" not in result.stdout.splitlines()[0]
     assert [p.name for p in offered.params if not (p.metavar or getattr(p, "is_flag", False))] == []
 
 
