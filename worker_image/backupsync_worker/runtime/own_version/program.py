@@ -249,7 +249,8 @@ def _is_archiving() -> bool:
     """Whether the file that is being opened is only copied, as when a script saves its project's code."""
     modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
     packages = (module.partition(".")[0] for module in modules)
-    return next((name for name in packages if name not in ("backupsync_worker", "pathlib")), "") in _ARCHIVERS
+    callers = (name for name in packages if name not in ("backupsync", "backupsync_worker", "pathlib"))
+    return next(callers, "") in _ARCHIVERS
 
 
 def _read(file: Path) -> bytes | None:
