@@ -30,7 +30,7 @@ from backupsync_worker.data.batches import Batches, EndOfData
 from backupsync_worker.data.streams import stream_cache, stream_reader, stream_snapshots
 from backupsync_worker.data.streams.state_encoding import decode_state, encode_state
 from backupsync_worker.data.streams.stream_snapshots import Snapshot
-from backupsync_worker.tensors.kept_generators import KEPT_GENERATORS
+from backupsync_worker.tensors import kept_generators
 
 BATCH = 16
 LENGTH = 50 * BATCH
@@ -250,7 +250,7 @@ def test_a_stream_that_draws_both_its_files_and_its_examples_keeps_the_order_of_
             generator().shuffle(files)
             return [row for file in files for row in file]
 
-    with KEPT_GENERATORS.enabling():
+    with kept_generators.KEPT_GENERATORS.enabling():
         first = Worker(Both(), passes=1)
         expected = first.read(0)
         for ticket in range(5, len(expected) - 15, 2):
