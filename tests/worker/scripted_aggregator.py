@@ -28,7 +28,7 @@ from backupsync.protocol.wire.messages import (
 from backupsync.protocol.wire.schema import Schema
 from backupsync.protocol.wire.shared_memory import SharedMemory
 
-DEADLINE = 120.0  # on a busy host, a worker and its loader process take over 30 s to import torch
+DEADLINE = 30.0
 
 
 class ScriptedAggregator:
