@@ -56,15 +56,13 @@ class LogsOnlyDuringTests:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Ignore the warnings that only some rows of the version matrix, or some orders of the tests, get."""
+    """Ignore the warnings that only some rows of the version matrix get."""
     config.addinivalue_line("filterwarnings", "ignore:Guards may run slower on Python 3.13.0")
     # Python 3.15 warns of the extension in `kernels`, and of every script that `runpy.run_path` has run.
     config.addinivalue_line("filterwarnings", "ignore:type builtins.* has multiple Py_tp_repr")
     config.addinivalue_line("filterwarnings", "ignore:Module globals is missing a __spec__.loader")
     # Old versions of Hypothesis cannot see the references that `gc.freeze()` hides.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
-    # Several tests fork a DataLoader's processes, and a library of an earlier test may have left a thread.
-    config.addinivalue_line("filterwarnings", "ignore:.* is multi-threaded::multiprocessing.popen_fork")
     config.pluginmanager.register(LogsOnlyDuringTests())
 
 

@@ -299,6 +299,7 @@ def test_loaders_that_draw_from_the_same_examples_fail_a_job_that_counts_them(na
 
 
 @pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # after other tests of this process
 def test_the_indices_of_persistent_loader_processes_are_known_in_a_later_pass():
     script = partial(after_a_look, num_workers=1, persistent_workers=True, multiprocessing_context="fork")
     assert "WrongData" in Job(workers=2).run(script)

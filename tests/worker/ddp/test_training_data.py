@@ -128,6 +128,7 @@ def test_a_distributed_sampler_counts_from_its_first_epoch(script, seed):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")  # after other tests of this process
 def test_loader_processes_do_not_hide_the_epochs(script, persistent):
     _, sampler = distributed()
     options = {"num_workers": 1, "persistent_workers": persistent, "multiprocessing_context": "fork"}
